@@ -23,11 +23,11 @@ use std::{
     sync::Arc,
 };
 
-/// What a directory at a model's final path holds.
+/// The contents of a directory that was found at a model's final path.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Survey {
     folder: FolderIdentity,
-    /// One for each of the manifest's files, unless it is missing.
+    /// The metadata of each of the manifest's files, or `None` if the file is missing.
     stamps: Vec<Option<Stamp>>,
 }
 
@@ -37,8 +37,8 @@ impl Survey {
     }
 }
 
-/// Opens the directory at `path`, if there is one. Fails if what is there cannot be this model: it is not a directory,
-/// a file has another size or type, or it holds only other files.
+/// Opens and surveys the directory at `path`, if there is one. Fails if the entry there cannot be this model: it is not
+/// a directory, a file has the wrong size or type, or it holds only unrelated files.
 pub(super) fn survey(path: &Path, manifest: &Manifest) -> Result<Option<(File, Survey)>, StoreError> {
     let in_the_way = |path: &Path| StoreError::FinalFolderExists {
         path: path.to_owned(),
@@ -71,17 +71,18 @@ pub(super) fn survey(path: &Path, manifest: &Manifest) -> Result<Option<(File, S
 }
 
 impl LocalCopy {
-    /// Whether the file's blocks are compared instead of written. Once published, it is repaired like any other.
+    /// Whether the file was adopted, so that its blocks are compared instead of written. After the copy is published,
+    /// an adopted file is repaired like any other.
     pub(super) fn is_adopted(&self, index: usize) -> bool {
         self.dir.had_file(index) && !self.is_published()
     }
 
-    /// Anything in an adopted directory that is neither a directory nor one of the model's files. Blocking.
+    /// Finds an entry of an adopted directory that is neither a directory nor one of the model's files. Blocking.
     pub(crate) fn foreign_file(&self) -> Option<std::path::PathBuf> {
         self.dir.foreign_file()
     }
 
-    /// Takes the place of a write to an adopted file.
+    /// Compares `bytes` with the block in an adopted file, instead of writing them. Fails if they differ.
     pub(super) fn compare_adopted(&self, file: &File, range: BlockRange, bytes: &[u8]) -> io::Result<()> {
         let mut found = vec![0; bytes.len()];
         file.read_exact_at(&mut found, range.offset)?;
@@ -92,7 +93,7 @@ impl LocalCopy {
         Err(io::Error::other(StoreError::FinalFolderExists { path }))
     }
 
-    /// Takes the blocks of an adopted file that matches its declared checksum, so that they need no transfer.
+    /// If an adopted file matches its declared checksum, marks its blocks as held, so that they need no transfer.
     pub(super) fn take_adopted_file(self: &Arc<Self>, index: usize, pace: Pace<'_>) -> Option<()> {
         let entry = &self.layout.files()[index];
         let mut hasher = checksum::FileCheck::declared(&entry.checksum, entry.size_bytes)?;

@@ -30,9 +30,9 @@ use std::{
 };
 
 impl Store {
-    /// Creates the staging of a model version, or resumes it. A published copy is returned as it is, and staging of another
-    /// manifest under the same name is removed. Blocks until the space is allocated. Journaled blocks count only after
-    /// [`LocalCopy::rehash`]. Files that are clones of `reusable` ones take no space.
+    /// Creates or resumes the staging of a model version. A published copy is returned unchanged. Staging that has the
+    /// same name but another manifest is removed. Blocks until the space is allocated; files that are cloned from
+    /// `reusable` take none. Journaled blocks count as held only after [`LocalCopy::rehash`].
     pub(crate) fn begin_staging(
         &self,
         new: NewCopy,
@@ -62,8 +62,8 @@ impl Store {
         self.begin_locked(&new, manifest_digest, reusable, salvage)
     }
 
-    /// Gives a published copy the manifest of another listing of its version. Masters that were restored or rebuilt may have
-    /// listed it again, with other modification times.
+    /// Replaces a published copy's manifest if `new` describes the same version with other modification times. That
+    /// happens when restored or rebuilt masters list the source again.
     fn take_listed_times(&self, new: &NewCopy, manifest_digest: Digest) -> Result<(), StoreError> {
         let _model = self.inner.models.lock(&new.model);
         let old = self.inner.artifacts.lock().get(&new.model).cloned();
@@ -75,7 +75,8 @@ impl Store {
             return Ok(());
         };
         old.abandon_repair();
-        // The old handle must not write its record again. It closes last, so that no link loses its copy meanwhile.
+        // The locks keep the old handle from rewriting its record. It is closed only after the new handle is loaded, so
+        // that links to the copy stay valid throughout.
         let _locks = old.locks.journal_and_directory();
         let path = self.inner.plumbing.own.join(STAGED).join(naming::key(&new.model));
         if let Some((record, _)) = StagedRecord::read(&path)? {
@@ -128,7 +129,7 @@ impl Store {
                 }
                 self.inner.plumbing.bump();
             } else {
-                // It was published after the check above.
+                // The copy was published after the check above.
                 return if same_manifest {
                     Ok(artifact)
                 } else {
@@ -202,7 +203,8 @@ impl Store {
         fs::create_dir_all(staging).map_err(io_error("create", staging))?;
         crash::step("begin::after_create_folder");
         let record = layout.staging_record(new.generation, &new.manifest);
-        // Space is checked later, before the data files are created. On a full disk, this write fails with its own error.
+        // Free space is checked later, before the data files are created. If the disk is already full, this write fails
+        // with a plain I/O error.
         record.write(&staging.join(RECORD))?;
         let data = layout.data_path();
         create_dir(&data)?;
@@ -220,7 +222,7 @@ impl Store {
         durable::sync_dir(&stagings)?;
         crash::step("begin::after_journal");
         let mut copy = LocalCopy::staging(plumbing.clone(), dir, new.generation, journal, recorded);
-        // Salvaged files cost this copy no traffic.
+        // Salvaged files were not transferred for this copy, so they do not make its traffic count as resumed.
         copy.traffic = crate::traffic::Traffic::new(is_resumed);
         Ok(copy)
     }
@@ -285,7 +287,7 @@ impl Store {
     }
 }
 
-/// A model is published by a rename, which cannot leave its mount.
+/// Fails unless staging and the final path are on one mount, because publishing is a rename between them.
 fn check_same_mount(staging: &Path, final_path: &Path) -> Result<(), String> {
     let mount = |path: &Path| {
         let stat = statx(CWD, path, AtFlags::empty(), StatxFlags::MNT_ID).ok()?;

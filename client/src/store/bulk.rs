@@ -1,4 +1,4 @@
-//! Reads and copies of many blocks: from the disk itself, without moving bytes where possible, and in parallel.
+//! Bulk block I/O: reads that bypass the page cache, cloning of file ranges, write-back, and parallel workers.
 
 use mooncake_proto::manifest::BlockRange;
 use rustix::{
@@ -20,7 +20,7 @@ const PIECE_BYTES: usize = 1 << 20;
 /// Direct I/O needs addresses, offsets and lengths that are multiples of the sector size.
 const ALIGN_BYTES: usize = 4096;
 
-/// Allocated on first use.
+/// A worker's read buffer, which is allocated on first use.
 #[derive(Default)]
 pub(super) struct Buffer(Vec<u8>);
 
@@ -32,8 +32,9 @@ impl Buffer {
         &mut self.0[start..start + len]
     }
 
-    /// Passes a block to `consume` in pieces, as the disk has it. The page cache may have other bytes, and cannot drop
-    /// those that an engine has mapped. `file` must not be shared.
+    /// Reads a block from the disk, bypassing the page cache, and passes it to `consume` in pieces. The cache may hold
+    /// different bytes, and pages that an engine has mapped cannot be dropped from it. This changes the flags of
+    /// `file`, so the descriptor must not be shared.
     pub(super) fn read_disk(
         &mut self,
         file: &File,
@@ -52,7 +53,7 @@ impl Buffer {
                 match file.read_at(&mut buffer[..len.next_multiple_of(ALIGN_BYTES)], offset) {
                     Ok(read) if read >= len => {}
                     Err(error) if error.kind() != ErrorKind::InvalidInput => return Err(error),
-                    // The filesystem wants another alignment, or the file ends here.
+                    // The filesystem needs another alignment, or the read was short. Fall back to buffered reads.
                     _ => {
                         rustix::fs::fcntl_setfl(file, flags)?;
                         is_direct = false;
@@ -72,7 +73,7 @@ impl Buffer {
         Ok(())
     }
 
-    /// Passes a block to `consume` in pieces, with their offsets, as readers get it.
+    /// Reads a block through the page cache, as other readers do, and passes each piece and its offset to `consume`.
     pub(super) fn read_cached(
         &mut self,
         file: &File,
@@ -93,7 +94,7 @@ pub(super) fn bytes_of(range: BlockRange) -> Range<u64> {
     range.offset..range.offset + u64::from(range.len)
 }
 
-/// Makes `to` share the disk blocks of `from` in this range. `false` if the filesystem cannot.
+/// Makes `to` share the disk blocks of `from` in this range (a reflink). Returns `false` if the filesystem cannot.
 pub(super) fn clone_range(from: &File, to: &File, bytes: Range<u64>) -> bool {
     let request = libc::file_clone_range {
         src_fd: from.as_raw_fd().into(),
@@ -101,11 +102,13 @@ pub(super) fn clone_range(from: &File, to: &File, bytes: Range<u64>) -> bool {
         src_length: bytes.end - bytes.start,
         dest_offset: bytes.start,
     };
-    // SAFETY: both descriptors are open, and the call only reads `request`.
+    // SAFETY: `from` and `to` are borrowed, so both descriptors stay open. `request` is a local of the type that
+    // `FICLONERANGE` expects, and the kernel only reads it during the call.
     !bytes.is_empty() && unsafe { libc::ioctl(to.as_raw_fd(), libc::FICLONERANGE, &request) } == 0
 }
 
-/// Starts reading a block into the page cache, unless its end is there. Returns whether it started a read. Does not wait.
+/// Starts reading a block into the page cache, unless its last byte is already cached. Returns whether it started a
+/// read. Does not wait.
 pub(super) fn read_ahead(file: &File, bytes: Range<u64>) -> bool {
     /// The default read-ahead of a device. The kernel truncates a longer hint to it.
     const HINT_BYTES: u64 = 128 << 10;
@@ -130,14 +133,14 @@ pub(super) fn start_write_back(file: &File, range: BlockRange) -> io::Result<()>
     sync_range(file, range, libc::SYNC_FILE_RANGE_WRITE)
 }
 
-/// Waits until the disk has taken a block. That does not make it durable.
+/// Writes a block's dirty pages to the disk and waits for that. This does not make the block durable.
 pub(super) fn write_back(file: &File, range: BlockRange) -> io::Result<()> {
     let flags = libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
     sync_range(file, range, flags)
 }
 
 fn sync_range(file: &File, range: BlockRange, flags: libc::c_uint) -> io::Result<()> {
-    // SAFETY: the descriptor is open, and the call touches no memory of this process.
+    // SAFETY: `file` is borrowed, so its descriptor stays open. All arguments are integers, not pointers.
     let result =
         unsafe { libc::sync_file_range(file.as_raw_fd(), range.offset as i64, range.len.into(), flags) };
     match io::Error::last_os_error() {
@@ -164,7 +167,7 @@ pub(super) fn in_parallel<T: Sync, E: Send>(
         Ok(())
     };
     thread::scope(|scope| {
-        // A thread that cannot be started leaves its share to the others.
+        // If a thread cannot be started, the other threads process its items.
         let spawn = |_| thread::Builder::new().spawn_scoped(scope, run).ok();
         let helpers = Vec::from_iter((1..workers.min(items.len())).filter_map(spawn));
         let join = |helper: thread::ScopedJoinHandle<'_, _>| {
@@ -183,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_read_of_the_disk_gives_exactly_the_block_or_fails() {
+    fn read_disk_returns_exactly_the_block_and_fails_past_the_end_of_the_file() {
         let content = Vec::from_iter((0..3 * PIECE_BYTES + 77).map(|at| (at % 251) as u8));
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, &content).unwrap();
@@ -196,7 +199,7 @@ mod tests {
             });
             read.map(|()| bytes).map_err(|error| error.kind())
         };
-        // The last one is not aligned.
+        // The offset of the last range is not aligned for direct I/O.
         for (offset, len) in [
             (0, 5),
             (PIECE_BYTES, 2 * PIECE_BYTES + 77),

@@ -61,8 +61,8 @@ impl Store {
         Ok(self.find(model).filter(|artifact| artifact.is_published()))
     }
 
-    /// Looks at the directory and these files, and has the store's threads read what `depth` asks for. Blocks only for
-    /// metadata.
+    /// Checks the metadata of the directory and of `files`, and queues the rereads that `depth` requires for the
+    /// checker threads. Blocks only for metadata.
     pub(crate) fn start_check(
         &self,
         model: &ModelRef,
@@ -76,7 +76,8 @@ impl Store {
         started
     }
 
-    /// Like [`Self::start_check`], but the ticket covers all that is queued, and blocks that were bad get another read.
+    /// Like [`Self::start_check`], but also rereads the blocks that were found bad earlier. The ticket of a damaged
+    /// copy covers every queued read.
     pub(crate) fn start_check_for_repair(&self, model: &ModelRef) -> Result<Started, StoreError> {
         let started = self.start_check(model, 0..usize::MAX, Depth::Changed)?;
         let Some((artifact, _)) = started
@@ -152,12 +153,12 @@ impl Store {
         self.inner.plumbing.suspected.notified().await;
     }
 
-    /// Published files that checks looked at since the store was opened.
+    /// The number of published files that checks have examined since the store was opened.
     pub(crate) fn checked_files(&self) -> u64 {
         self.inner.plumbing.checked_files.load(Ordering::Relaxed)
     }
 
-    /// Bytes of published copies that were reread, and damaged files found, since the store was opened.
+    /// The bytes reread from published copies, and the number of damaged files found, since the store was opened.
     pub(crate) fn check_totals(&self) -> (u64, u64) {
         let plumbing = &self.inner.plumbing;
         (
@@ -176,7 +177,8 @@ impl LocalCopy {
         }
     }
 
-    /// Checks the reported blocks that are in staging, and queues the others. Blocking.
+    /// Handles the blocks that readers reported: checks those in staging now, and queues published ones for the
+    /// checker. Blocking.
     pub(crate) fn check_suspects(self: &Arc<Self>) -> Result<(), StoreError> {
         let reported = self.locks.state().take_reported();
         let result = reported.into_iter().try_for_each(|block| {
@@ -192,7 +194,8 @@ impl LocalCopy {
                 }
                 None if self.is_published() => {
                     self.look(index)?;
-                    // A change explains the block. Otherwise the disk has failed, and may have in other places.
+                    // If the file has changed, `look` has already queued the block. Otherwise the disk may have
+                    // corrupted it, and other blocks too, so mark it as a suspect.
                     if !self.checker.covers(Reason::Doubt, block..block + 1) && self.has(block) {
                         self.if_published(|copy| copy.add_suspect(block));
                         self.checker.push([block]);
@@ -206,8 +209,8 @@ impl LocalCopy {
         result
     }
 
-    /// Looks at one published file, and starts its reread if it has changed. Returns a ticket while one is under way.
-    /// Blocks only for metadata.
+    /// Checks the metadata of one published file, and starts a reread if it has changed. Returns a ticket while a
+    /// reread of the file is pending. Blocks only for metadata.
     pub(crate) fn check_file(self: &Arc<Self>, index: usize) -> Result<Option<Ticket>, StoreError> {
         self.look(index)?;
         self.plumbing.checkers.wake(self);
@@ -215,7 +218,7 @@ impl LocalCopy {
         Ok(is_pending.then(|| self.checker.ticket(Reason::Doubt)))
     }
 
-    /// Compares what is at a file's final path with the version that was there.
+    /// Compares the metadata at a file's final path with its known version, and queues a reread if it has changed.
     pub(super) fn look(&self, index: usize) -> Result<(), StoreError> {
         let directory = self.locks.directory();
         self.check_open()?;
@@ -285,7 +288,8 @@ impl LocalCopy {
         };
         let stamp = version.stamp();
         let is_suspect = self.if_published(|copy| copy.is_suspect(block)) == Some(true);
-        // What a reader reported came through the page cache, which can be wrong while the disk is right.
+        // The reader that reported this block used the page cache, which can be corrupt while the disk is intact. So
+        // check both.
         let is_intact = (!is_suspect || self.is_intact_in_cache(&version, block, buffer)?)
             && self.is_intact_on_disk(&version, block, buffer)?;
         self.plumbing

@@ -79,7 +79,7 @@ pub(crate) struct Ticket([u64; 2]);
 /// One copy's queues of blocks to reread.
 #[derive(Debug, Default)]
 pub(super) struct Checker {
-    /// A leaf lock.
+    /// A leaf lock: no other lock is taken while it is held.
     work: Mutex<Work>,
     /// Condition variable for `work`. Signaled when a read ends.
     advanced: Condvar,
@@ -91,7 +91,7 @@ pub(super) struct Checker {
 struct Work {
     /// Indexed by [`Reason`].
     queues: [Queue; 2],
-    /// Where the latest full read ends, and when it was requested.
+    /// The sequence number at which the latest full read ends, and the time when that read was requested.
     full: Option<(u64, SystemTime)>,
     is_closed: bool,
 }
@@ -123,7 +123,7 @@ impl Checker {
         Ticket([doubt.end(), if reason == Reason::Full { full.end() } else { 0 }])
     }
 
-    /// Whether one of the blocks has no result yet.
+    /// Whether any of these blocks is queued or being read for `reason`.
     pub(super) fn covers(&self, reason: Reason, blocks: Range<u32>) -> bool {
         self.work.lock().queues[reason as usize].covers(blocks)
     }
@@ -139,7 +139,7 @@ impl Checker {
         work.queues.iter().all(|queue| queue.has_passed(queue.end()))
     }
 
-    /// When the full read that has just finished was requested.
+    /// If a full read has finished since the last call, returns the time when it was requested.
     pub(super) fn take_finished_full(&self) -> Option<SystemTime> {
         let Work { queues, full, .. } = &mut *self.work.lock();
         let finished = full.take_if(|(end, _)| queues[Reason::Full as usize].has_passed(*end));
@@ -170,7 +170,7 @@ impl Checker {
         self.announce(0);
     }
 
-    /// Waits for the store's threads, at most until `deadline`.
+    /// Waits until the checker threads have done the ticket's reads, or until `deadline`.
     pub(super) fn wait_until(&self, ticket: Ticket, deadline: Instant) {
         let is_pending = |work: &mut Work| !work.has_passed(ticket);
         self.advanced
@@ -193,7 +193,7 @@ impl LocalCopy {
         }
     }
 
-    /// Reads queued blocks on this thread until the ticket's are done.
+    /// Reads queued blocks on this thread until all of the ticket's reads are done.
     pub(super) fn work_off(&self, ticket: Ticket, pace: Pace<'_>) -> Result<(), StoreError> {
         let (checker, mut buffer) = (&self.checker, Buffer::default());
         while !checker.work.lock().has_passed(ticket) {
@@ -218,7 +218,8 @@ impl LocalCopy {
             self.checker.put_back(read);
             return Err(error);
         }
-        // Under this lock, so that whoever sees the read finished and then looks at the copy also finds it recorded.
+        // Hold the directory lock, so that a thread that sees this read as finished and then examines the copy also
+        // finds the result recorded.
         let directory = self.locks.directory();
         self.checker.work.lock().queues[reason as usize]
             .unfinished
@@ -230,7 +231,7 @@ impl LocalCopy {
     }
 }
 
-/// The copies that have blocks waiting, for the store's threads.
+/// The work queue of the store's checker threads: the copies that have blocks waiting to be reread.
 #[derive(Debug, Default)]
 pub(super) struct Checkers {
     /// The copies in round-robin order, and whether the store is closing.
@@ -289,7 +290,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_later_caller_shares_the_reads_that_have_not_started() {
+    fn block_requested_twice_is_read_once_unless_its_read_has_started() {
         let mut queue = Queue::default();
         queue.push(0..4);
         let (first, slow) = (queue.end(), queue.take().unwrap());

@@ -3,9 +3,10 @@
 //! 1. The copy must reproduce the seal, and its directories must be the ones that it began with.
 //! 2. A repair completes its files from the damaged ones.
 //! 3. Every file must be the inode that was written, at full size. It is made read-only and durable.
-//! 4. A file that was repaired, or whose metadata shows a change by anyone else, is reread from the disk, and so are
-//!    [inherited](super::resume) blocks. One that may have had [another writer](super::writers) is reread as readers get it.
-//! 5. If no file has changed since, they are [published](super::publish).
+//! 4. Some data is reread. Repaired files, files whose metadata shows a change by another process, and
+//!    [inherited](super::resume) blocks are read from the disk. A file that may have had [another
+//!    writer](super::writers) is read through the page cache.
+//! 5. If no file has changed meanwhile, the files are [published](super::publish).
 //!
 //! Only the last step excludes flushes, checks and deletion.
 
@@ -121,7 +122,7 @@ impl LocalCopy {
         })
     }
 
-    /// Fails unless a version is at its path, as this node left it.
+    /// Fails unless this version of a file is still at its path, unchanged since this node last wrote it.
     pub(super) fn check_untouched(&self, version: &Version) -> Result<(), StoreError> {
         let stamp = self
             .dir
@@ -147,8 +148,8 @@ impl LocalCopy {
         }
     }
 
-    /// Copies the blocks that a repair did not fetch. They count only after the reread, which also finds those that
-    /// could not be read here.
+    /// Completes the replacement files of a repair by copying the blocks that were not fetched from the damaged files.
+    /// Those blocks count as held only after the reread, which also detects any that could not be copied.
     fn complete(&self, versions: &[Arc<Version>], progress: Progress<'_>) -> Result<(), StoreError> {
         let mut copies = Vec::new();
         for to in versions {
@@ -248,8 +249,8 @@ impl LocalCopy {
         Err(self.not_whole())
     }
 
-    /// Marks a block that a repair copied and reread as verified. In a first copy, a reread block that is not held was
-    /// forgotten meanwhile, and stays so.
+    /// Marks a block as verified after a repair has copied and reread it. Does nothing before the first publication:
+    /// there, a reread block that is not held was forgotten meanwhile, and must stay forgotten.
     fn verify_copied(&self, version: &Version, block: u32) {
         if self.is_published() {
             self.locks.state().set_verified(version, block, true);

@@ -4,7 +4,7 @@
 #[cfg(all(feature = "failpoints", not(debug_assertions)))]
 compile_error!("the feature `failpoints` breaks the product on purpose: it exists in debug builds only");
 
-/// Passes the failpoint `name`.
+/// Triggers the failpoint `name`, if a test has configured it.
 #[inline]
 pub(crate) fn step(name: &'static str) {
     #[cfg(feature = "failpoints")]
@@ -12,7 +12,7 @@ pub(crate) fn step(name: &'static str) {
     let _ = name;
 }
 
-/// Whether a test has injected the bug `name`, to show that its checker detects it.
+/// Whether a test has injected the bug `name`, in order to prove that the test detects that bug.
 #[inline]
 pub(crate) fn broken(name: &'static str) -> bool {
     #[cfg(feature = "failpoints")]
@@ -27,6 +27,6 @@ pub(crate) fn broken(name: &'static str) -> bool {
 
 #[cfg(test)]
 thread_local! {
-    /// The rule that a unit test breaks on its own thread.
+    /// The name of the bug that a unit test injects on its own thread.
     pub(super) static BROKEN: std::cell::Cell<&'static str> = const { std::cell::Cell::new("") };
 }

@@ -38,7 +38,7 @@ pub const FLUSH_FAILPOINTS: &[&str] = &[
     "flush::after_sync_journal",
 ];
 
-/// The failpoints of [`Store::begin`](super::Store::begin) for a new artifact, in order.
+/// The failpoints of [`Store::begin`](super::Store::begin) for a new copy, in order.
 pub const BEGIN_FAILPOINTS: &[&str] = &[
     "begin::before_create_folder",
     "begin::after_create_folder",
@@ -76,8 +76,8 @@ pub const DELETE_FAILPOINTS: &[&str] = &[
     "delete::after_record",
 ];
 
-/// Makes the process kill itself (SIGKILL: nothing runs after it) at the `nth` pass of the failpoint, after
-/// `last_act` (e.g. shutting the filesystem down, as a power loss would).
+/// Makes the process kill itself with SIGKILL when it reaches the failpoint for the `nth` time. `last_act` runs just
+/// before, for example to shut the filesystem down as a power loss would.
 pub fn kill_at(name: &str, nth: usize, last_act: impl Fn() + Send + Sync + 'static) -> Result<(), String> {
     use std::sync::atomic::{AtomicUsize, Ordering};
     let left = AtomicUsize::new(nth);
@@ -85,7 +85,7 @@ pub fn kill_at(name: &str, nth: usize, last_act: impl Fn() + Send + Sync + 'stat
         if left.fetch_sub(1, Ordering::SeqCst) == 1 {
             last_act();
             let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);
-            // The signal is on its way; nothing of this thread's work may happen before it arrives.
+            // The signal may not have been delivered yet, and this thread must do no more work.
             loop {
                 std::thread::park();
             }

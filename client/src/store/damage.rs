@@ -3,8 +3,9 @@
 //! A copy is staged only while every file has a version of the right size whose blocks are all verified. Otherwise it
 //! is damaged, until a reread or a repair has verified them. It stays in place and keeps serving its intact blocks.
 //!
-//! Any finding first voids the record by zeroing its modification time, which works on a full disk and makes the next start
-//! reread the whole copy. When the checker is done, the record is written with an impossible time for each damaged file.
+//! Any finding first voids the copy's record by zeroing the record's modification time. That works on a full disk, and
+//! makes the next start reread the whole copy. When the checker is done, the record is rewritten with an impossible
+//! modification time for each damaged file.
 
 use super::{
     checker::Reason,
@@ -41,7 +42,7 @@ pub(super) enum Origin {
 }
 
 impl LocalCopy {
-    /// What is wrong with the published copy, and an id of this occurrence.
+    /// The reason why the published copy is damaged, and the id of this occurrence of damage.
     pub(crate) fn damage(&self) -> Option<(String, u64)> {
         let state = self.locks.state();
         let damage = state.phase.damage()?;
@@ -65,7 +66,7 @@ impl LocalCopy {
             .is_some_and(|damage| damage.wrong.contains(&index))
     }
 
-    /// `None` if the file needs no repair.
+    /// Whether the file is repaired in place instead of being replaced. `None` if it needs no repair.
     pub(super) fn repairs_in_place(&self, index: usize) -> Option<bool> {
         let state = self.locks.state();
         let damage = state
@@ -187,7 +188,7 @@ impl LocalCopy {
         }
     }
 
-    /// Ends the damage of a file if its published version is verified.
+    /// Removes a file from the damaged set if its published version is fully verified.
     pub(super) fn clear_damage(&self, _directory: &FinalDirectory, index: usize) {
         let size_bytes = self.layout.files()[index].size_bytes;
         let is_intact = |version: &Version| version.is_whole() && version.stamp().size_bytes == size_bytes;
@@ -209,7 +210,8 @@ impl LocalCopy {
         }
     }
 
-    /// Another directory was at the final path, and it is not the model. It is neither repaired nor deleted.
+    /// Closes the copy because another directory, which does not hold the model, is at its final path. That directory
+    /// is neither repaired nor deleted.
     fn disown(&self, why: &str) {
         tracing::error!(
             model = %self.model(), path = %self.final_path().display(), why,
@@ -286,7 +288,7 @@ impl LocalCopy {
         self.if_published(|copy| copy.record.has_failed()) == Some(true)
     }
 
-    /// Writes the record if it can.
+    /// Rewrites the record of a published copy, and only logs a failure.
     pub(super) fn try_save_record(&self, directory: &FinalDirectory) {
         if broken("damage::forget") || self.is_foreign() {
             return;
@@ -305,7 +307,8 @@ impl LocalCopy {
         };
         let is_checking = !self.checker.is_idle();
         let mut unknown = BTreeSet::from_iter(self.damaged_files());
-        // Damage clusters, so the rest of the full read that found some must also be done after a restart.
+        // Damage tends to affect several files. So once some is found, record the files that the full read has not
+        // reached as unknown too, and a restart will reread them.
         let reasons = [Reason::Doubt, Reason::Full];
         let reasons = &reasons[..if unknown.is_empty() { 1 } else { 2 }];
         let is_pending = |index: &usize| {
@@ -362,7 +365,7 @@ impl LocalCopy {
         Ok(())
     }
 
-    /// The seal that the copy was published under, also if it is damaged.
+    /// The seal that the copy was published under, even if the copy is damaged.
     pub(crate) fn published_seal(&self) -> Option<Seal> {
         self.seal_if_whole().or_else(|| {
             let state = self.locks.state();

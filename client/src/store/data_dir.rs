@@ -94,7 +94,7 @@ impl DataDir {
         }
     }
 
-    /// Anything in an adopted directory that is neither a directory nor one of the model's files. Blocking.
+    /// Finds an entry of an adopted directory that is neither a directory nor one of the model's files. Blocking.
     pub(super) fn foreign_file(&self) -> Option<PathBuf> {
         self.adoption.as_ref()?;
         let root = self.layout.final_path();
@@ -122,7 +122,7 @@ impl DataDir {
         Ok(())
     }
 
-    /// Opens the inode of a version, wherever it is now. Fails with `NotFound` if another file has taken its place.
+    /// Opens the inode of a version, wherever it is now. Fails with `NotFound` if another file has replaced it.
     pub(super) fn open_version(&self, version: &Version, write: bool) -> io::Result<File> {
         let open = |dir: &File| {
             let file = tree::open(dir, &self.layout.files()[version.index].path, write)?;

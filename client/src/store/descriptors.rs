@@ -10,7 +10,7 @@ use std::{
     },
 };
 
-/// What a descriptor is for. One that allows [`Access::Write`] also serves reads.
+/// The access mode of a descriptor. A descriptor for [`Access::Write`] also serves reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Access {
     Read,
@@ -19,12 +19,13 @@ pub(super) enum Access {
     Direct,
 }
 
-/// Files are opened and closed outside the lock, because closing a deleted file frees its space.
+/// The cache of open data files. Files are opened and closed outside its lock, because closing a deleted file frees its
+/// space, which can be slow.
 #[derive(Debug)]
 pub(crate) struct Descriptors {
     /// The most files that may be open, across all models.
     max_open: usize,
-    /// By the id of the file's version, and whether the descriptor is direct.
+    /// The open files, keyed by the id of the file's version and by whether the descriptor uses direct I/O.
     open: Mutex<HashMap<(u64, bool), Open>>,
     /// The counter that supplies version ids and times of use.
     counter: AtomicU64,
@@ -68,7 +69,8 @@ impl Descriptors {
             used_at: self.next_id(),
         };
         let mut all = self.open.lock();
-        // The descriptor that wrote the data is the surest to see a write-back error.
+        // Keep a cached writable descriptor, because the one that wrote the data reports write-back errors most
+        // reliably.
         if all.get(&key).is_some_and(|known| known.is_writable) {
             return;
         }
@@ -85,7 +87,7 @@ impl Descriptors {
         drop(closed);
     }
 
-    /// Files that are being read close with their last reader.
+    /// Closes all cached descriptors of a copy. A file that is being read closes when its last reader is done.
     pub(crate) fn close_artifact(&self, artifact: u64) {
         let closed = Vec::from_iter(self.open.lock().extract_if(|_, open| open.artifact == artifact));
         drop(closed);

@@ -20,7 +20,8 @@ pub enum DirectIo {
 }
 
 impl DirectIo {
-    /// The page cache spares an engine its first read from the disk, but only if the model fits.
+    /// Whether to write a model of this size with direct I/O. Buffered writes save an engine its first read from the
+    /// disk, but only if the model fits in memory.
     fn applies(self, model_bytes: u64, available_bytes: impl FnOnce() -> Option<u64>) -> bool {
         match self {
             Self::Auto => available_bytes().is_some_and(|available| model_bytes > available),
@@ -41,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn auto_writes_directly_what_does_not_fit_in_memory() {
+    fn auto_uses_direct_io_only_for_models_larger_than_available_memory() {
         let cases = [(100, Some(100)), (101, Some(100)), (101, None)];
         let decide = |mode: DirectIo| cases.map(|(size, memory)| mode.applies(size, || memory));
         assert_eq!(decide(DirectIo::Auto), [false, true, false]);

@@ -24,20 +24,20 @@ pub(crate) struct Kind {
     pub(crate) points: Points,
 }
 
-/// See [`Kind::points`]: create, write, sync, rename, sync of the folder, done.
+/// The failpoint names for [`Kind::points`]: create, write, sync, rename, sync of the directory, done.
 pub(crate) type Points = [&'static str; 6];
 
-/// For files without a crash test of their own.
+/// The failpoints of files that have no crash test of their own.
 pub(crate) const ANY_POINTS: Points = ["durable::any"; 6];
 
-/// Makes a folder's entries durable.
+/// Makes a directory's entries durable.
 pub(crate) fn sync_dir(path: &Path) -> Result<(), StoreError> {
     File::open(path)
         .and_then(|f| f.sync_all())
         .map_err(io_error("sync folder", path))
 }
 
-/// The bytes of a file of this kind.
+/// Encodes a file of this kind: header, payload and digest.
 fn frame(kind: Kind, payload: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEADER_BYTES + payload.len() + DIGEST_BYTES);
     bytes.extend(kind.magic);
@@ -49,7 +49,7 @@ fn frame(kind: Kind, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Replaces `path`; durable when it returns.
+/// Atomically replaces the file at `path`. The new content is durable when this returns.
 pub(crate) fn write(path: &Path, kind: Kind, payload: &[u8]) -> Result<(), StoreError> {
     let folder = path.parent().expect("own files are in a folder");
     let partial = folder.join({

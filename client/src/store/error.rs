@@ -1,6 +1,6 @@
 //! The store's errors. A task's failure report carries their message and their [`code`](StoreError::code).
 
-// The messages say what the fields mean.
+// The error messages already explain the fields.
 #![allow(missing_docs)]
 
 use super::types::Fence;
@@ -57,7 +57,7 @@ fn io_advice(error: &io::Error) -> &'static str {
     }
 }
 
-/// Why the store or an artifact could not be opened, begun or flushed.
+/// Why opening the store, or starting or flushing a copy, failed.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// Another process has locked the store.
@@ -111,7 +111,7 @@ pub enum StoreError {
     Closed { model: Box<ModelRef>, why: String },
 }
 
-/// The remedy for damage to a file that the store cannot open without.
+/// The remedy for damage to a file that the store needs in order to open.
 pub(super) const RESTORE_OR_EMPTY: &str = "restore it, or start with an empty folder";
 
 impl StoreError {
@@ -188,7 +188,7 @@ pub enum WriteError {
     /// The block is held with another digest: `forget` it first if that one was proved wrong.
     #[error("block {block} is already held with digest {held}, not {given}")]
     AlreadyHeld { block: u32, held: Digest, given: Digest },
-    /// The artifact's staging is gone.
+    /// The copy's staging was removed or closed.
     #[error("block {block} cannot be written: staging is closed ({why})")]
     Closed { block: u32, why: String },
     /// A system call failed.

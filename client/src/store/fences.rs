@@ -1,10 +1,12 @@
-//! The highest fence that the node has obeyed for each model version, and the highest recovery epoch of any master that it
-//! has had a session with. Both are on disk before an order is followed, and nothing below them is obeyed.
+//! The highest fencing token that the node has accepted for each model version, and the highest recovery epoch of any
+//! master that it has had a session with. Both are durable before a task assignment is executed, and assignments with
+//! lower values are rejected.
 //!
-//! One file has all entries, and a second one in the same format has those that are newer. An order rewrites only the second,
-//! until that has grown to a fixed share of the first. So its cost hardly depends on the number of versions.
+//! The main file has all entries, and the recent file, in the same format, has the newer ones. An assignment rewrites
+//! only the recent file, until that reaches a fixed fraction of the main file. So the cost of an assignment hardly
+//! depends on the number of versions.
 //!
-//! Release 0.6.0 reads only the first file. After a downgrade it has the epoch, and treats the newest entries as forgotten.
+//! Release 0.6.0 reads only the main file. After a downgrade it still knows the epoch, but not the newest entries.
 
 use super::{
     durable::{self, ANY_POINTS, Kind},
@@ -25,32 +27,32 @@ const KIND: Kind = Kind {
     version: 1,
     points: ANY_POINTS,
 };
-/// Version byte of the encoding. Frozen: it is on disks.
+/// Version byte of the encoding. It is stored on disk, so it must not change.
 const ENCODING: u8 = 1;
-/// Most artifacts remembered; the longest untouched is forgotten first. A node that has seen this many
-/// since then gets no orders of that age any more; one that came would do work that the master, which
-/// compares attempts itself, ignores. Keeps the file at a few MiB.
+/// The maximum number of model versions whose token is kept, which limits the file to a few MiB. The least recently
+/// updated entry is dropped first. An assignment that old is not expected to arrive, and the master would ignore its
+/// result, because it compares attempts itself.
 const MAX_FENCES: usize = 16_384;
-/// The recent file holds at most one in this many entries.
+/// The recent file holds at most the total number of entries divided by this.
 const RECENT_DIVISOR: usize = 32;
 const RECENT_EXTENSION: &str = "recent";
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Content<M> {
-    /// Over all artifacts ever, those forgotten too.
+    /// The highest token of any model version, including those whose entries were dropped.
     highest: Fence,
-    /// Counts changes: tells which entry was touched last.
+    /// A logical clock that counts changes. It orders the entries by their last update.
     clock: u64,
     entries: Vec<(M, Fence, u64)>,
 }
 
-/// The files and their content.
+/// The stored fencing tokens, and their copy in memory.
 #[derive(Debug)]
 pub(crate) struct Fences {
     path: PathBuf,
-    /// Held across the write of the file: fences become durable one after the other. Taken before `known`.
+    /// Held while a file is written, so that tokens become durable one at a time. Taken before `known`.
     writing: Mutex<()>,
-    /// What is durable. Short sections, never across I/O: it is read for every report.
+    /// The tokens that are durable. Held briefly and never across I/O, because every report reads it.
     known: Mutex<Known>,
 }
 
@@ -63,7 +65,7 @@ struct Known {
     recent: BTreeSet<ModelRef>,
 }
 
-/// Which file records an order.
+/// Which file must be rewritten to record a token.
 #[derive(Debug, PartialEq, Eq)]
 enum Write {
     Recent,
@@ -146,8 +148,8 @@ impl Fences {
         Ok(())
     }
 
-    /// See [`Store::obey`](super::Store::obey). What could not be written is not obeyed: the order may be sent
-    /// again and is then written again.
+    /// See [`Store::obey`](super::Store::obey). A token that cannot be written is not accepted. If the assignment is
+    /// sent again, the write is retried.
     pub(crate) fn obey(&self, model: &ModelRef, fence: Fence) -> Result<(), FenceError> {
         let _writing = self.writing.lock();
         let (bytes, highest, clock, write) = {
@@ -156,7 +158,8 @@ impl Fences {
                 return Err(FenceError::Stale {
                     model: Box::new(model.clone()),
                     given: fence,
-                    // The caller takes this as the model's floor, so another model's attempt must not count.
+                    // The caller treats this as the model's lowest acceptable token, so it must not include another
+                    // model's attempt.
                     highest: known.of(model).unwrap_or_default().max(Fence {
                         recovery_epoch: known.highest.recovery_epoch,
                         attempt: 0,
@@ -209,7 +212,7 @@ impl Known {
         self.entries.get(model).map(|(fence, _)| *fence)
     }
 
-    /// What to write in order to record the fence, and where.
+    /// Returns the content that records `fence` for `model`, and the file to write it to.
     fn with<'a>(&'a self, model: &'a ModelRef, fence: Fence) -> (Content<&'a ModelRef>, Write) {
         let (clock, highest) = (self.clock + 1, self.highest.max(fence));
         let is_recent = (self.recent.len() + 1) * RECENT_DIVISOR <= self.entries.len();
@@ -263,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_only_increase_per_artifact_and_across_restarts() {
+    fn tokens_only_increase_per_model_version_and_across_restarts() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("fences");
         let fences = Fences::open(path.clone()).unwrap();
@@ -293,7 +296,7 @@ mod tests {
         fences.obey(&model(1), fence(0, 5)).unwrap();
         fences.enter_epoch(7).unwrap();
         fences.enter_epoch(7).unwrap();
-        // Before any order of the new life, and after a restart.
+        // The old epoch is rejected after a restart, even before any assignment from the new epoch.
         let fences = Fences::open(path).unwrap();
         std::assert_matches!(
             fences.enter_epoch(6),
@@ -317,7 +320,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let fences = Fences::open(dir.path().join("fences")).unwrap();
         fences.obey(&model(1), fence(0, 5)).unwrap();
-        // As held while an order's fence is written.
+        // Hold the lock as a thread that is writing a token would.
         let _writing = fences.writing.lock();
         assert_eq!(
             (fences.highest(), fences.of(&model(1))),
@@ -345,13 +348,13 @@ mod tests {
     }
 
     #[test]
-    fn most_orders_leave_the_large_file_alone_and_every_restart_knows_them_all() {
+    fn most_tokens_rewrite_only_the_recent_file_and_all_survive_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("fences");
         let (mut fences, mut rewrites) = (Fences::open(path.clone()).unwrap(), 0);
         let mut expected = BTreeMap::new();
         for attempt in 1..=600 {
-            // Every third order repeats a model, so that the two files disagree about it.
+            // Every third assignment repeats a model, so that the two files disagree about it.
             let ordered = model(if attempt % 3 == 0 { attempt % 7 } else { attempt });
             let before = std::fs::read(&path).ok();
             fences.obey(&ordered, fence(0, attempt.into())).unwrap();

@@ -31,14 +31,14 @@ impl<'a> FinishedFiles<'a> {
         Self(copy)
     }
 
-    /// Marks the file that has these blocks, unless one is missing.
+    /// Marks the file with these blocks as finished. Does nothing if a block is missing.
     pub(crate) fn add(&self, blocks: Range<u32>, identity: Digest) {
         if let Some(digests) = self.digests(blocks) {
             let _ = fs::write(marker(&self.0.layout, identity), fingerprint(&digests));
         }
     }
 
-    /// Whether the file has all of its blocks, and they are those that were marked.
+    /// Whether all of the file's blocks are held, and their digests match its marker.
     pub(crate) fn has(&self, blocks: Range<u32>, identity: Digest) -> bool {
         let marked = || fs::read(marker(&self.0.layout, identity)).ok();
         self.digests(blocks)
@@ -64,14 +64,15 @@ fn fingerprint(digests: &[Digest]) -> Vec<u8> {
 /// Where a new download may find finished files.
 #[derive(Clone)]
 pub(crate) struct Salvageable {
-    /// Parallel to the files of the new manifest.
+    /// The identity of each file of the new manifest, in manifest order.
     pub(crate) identities: Arc<[Option<Digest>]>,
-    /// Whether the download may take the files of this version. It is false while another task writes them.
+    /// Tells whether the download may take the files of a given version. It returns false while another task writes
+    /// them.
     pub(crate) may_take: Arc<dyn Fn(&ModelRef) -> bool + Send + Sync>,
 }
 
-/// Finished files on their way from earlier stagings to a new one. They wait in the trash, because the earlier staging may
-/// have the new one's name. Those that are not placed are deleted.
+/// Finished files that are being moved from earlier staging directories to a new one. They are parked in the trash,
+/// because an earlier directory may have the same name as the new one. Files that are not moved on are deleted.
 #[derive(Default)]
 pub(super) struct Salvage(BTreeMap<usize, SalvagedFile>);
 
@@ -88,7 +89,7 @@ impl Drop for SalvagedFile {
 }
 
 impl Salvage {
-    /// Takes the files of `new` out of the copies that have finished them. The caller must hold no model's lock.
+    /// Collects the files of `new` that other unpublished copies have finished. The caller must hold no model's lock.
     pub(super) fn collect(store: &Store, new: &NewCopy, salvageable: &Salvageable) -> Self {
         let mut salvage = Self::default();
         for old in store.artifacts().iter().filter(|copy| !copy.is_published()) {
@@ -132,7 +133,7 @@ impl Salvage {
             return Ok(());
         }
         let moved = self.move_files(store, layout, wanted);
-        // The rest of the copy can still be resumed, or expire.
+        // Reopen what is left of the old copy, so that it can still be resumed, or expire.
         if let Some(rest) = recover::staging(&store.inner.plumbing, layout.staging_path())? {
             store
                 .inner
@@ -144,7 +145,8 @@ impl Salvage {
         moved
     }
 
-    /// Takes files out of a closed staging. `wanted` has the new index and the identity of each, by its marker's content.
+    /// Moves files out of a closed staging directory. `wanted` maps the content of a file's marker to the file's index
+    /// in the new manifest and its identity.
     fn move_files(
         &mut self,
         store: &Store,
@@ -184,7 +186,7 @@ impl Salvage {
         journal.append(&forgotten, || ())
     }
 
-    /// Moves the files into a new staging directory, and adds their blocks to its `journal` and to what that has `recorded`.
+    /// Moves the files into a new staging directory, and adds their blocks to `journal` and `recorded`.
     pub(super) fn place(
         self,
         layout: &Layout,

@@ -1,4 +1,4 @@
-//! Makes verified blocks durable, forgets blocks whose digests proved wrong, and closes artifacts.
+//! Makes verified blocks durable, forgets blocks whose digests proved wrong, and closes copies.
 
 use super::{
     crash::{broken, step},
@@ -72,7 +72,7 @@ impl LocalCopy {
                     model: Box::new(self.model().clone()),
                     why,
                 }),
-                None => Ok(()), // published: nothing is pending
+                None => Ok(()), // A published copy has nothing to flush.
             };
         };
         let (batch, bytes, entries) = {
@@ -159,7 +159,7 @@ impl LocalCopy {
         }
     }
 
-    /// Retires every version. A file closes when its last reader is done.
+    /// Marks the handle as closed, and drops every file version. A file closes when its last reader is done.
     pub(super) fn close_state(&self, why: String) {
         let mut state = self.locks.state();
         let (bytes, retired) = state.close(why);

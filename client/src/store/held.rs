@@ -1,4 +1,4 @@
-//! A test helper that holds an artifact's journal lock, so that writes block once the unjournaled limit is reached.
+//! A test helper that holds a copy's journal lock, so that writes block once the unjournaled limit is reached.
 
 use super::{LocalCopy, Store};
 use std::{

@@ -12,7 +12,7 @@ pub(super) struct HeldBlocks {
     held: Bits,
     /// The held blocks that this node read from the source.
     own: Bits,
-    /// Indexed by block. In staging, only those of held blocks are valid.
+    /// The digests, indexed by block. In staging, only the digests of held blocks are valid.
     digests: Vec<Digest>,
     /// Blocks in the order they were verified. Append-only.
     added: Vec<u32>,
@@ -27,7 +27,7 @@ pub(super) struct HeldBlocks {
 }
 
 impl HeldBlocks {
-    /// Holds nothing yet. `sealed` has the digests of a published copy, and is empty for staging.
+    /// Creates an empty set. `sealed` has the digests of a published copy, and is empty for staging.
     pub(super) fn new(manifest: &Manifest, blocks: &BlockMap, sealed: &[Digest]) -> Self {
         let mut first_object = Vec::with_capacity(manifest.files.len());
         let mut missing = Vec::with_capacity(manifest.object_count() as usize);

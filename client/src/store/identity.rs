@@ -1,4 +1,4 @@
-//! Notices that the store's directory is no longer the one that was opened.
+//! Detects that the store's directory was removed or replaced after it was opened.
 
 use super::{
     QUARANTINE, STAGED, STAGING, Store, TRASH,
@@ -12,8 +12,8 @@ impl Store {
         rustix::fs::access(self.root(), rustix::fs::Access::WRITE_OK).is_ok()
     }
 
-    /// Fails if the store's own files were removed or replaced. What is in memory then no longer describes the disk,
-    /// and only opening the store again helps. Other I/O errors prove nothing, and pass. Blocking.
+    /// Fails if the store's own files were removed or replaced. The state in memory then no longer describes the disk,
+    /// and the store must be opened again. Other I/O errors are inconclusive, and are ignored. Blocking.
     pub(crate) fn check_identity(&self) -> anyhow::Result<()> {
         let plumbing = &self.inner.plumbing;
         for name in [LOCK, ID, STAGED, STAGING, QUARANTINE, TRASH] {

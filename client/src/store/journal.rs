@@ -1,13 +1,13 @@
-//! The journal of one staging folder: which blocks are verified *and* durable.
+//! The journal of one staging directory, which records the blocks that are both verified and durable.
 //!
 //! An append-only file: a header that binds it to one manifest, block size and algorithm, then records of
 //! fixed size. A record's checksum covers its position and the header, so that no stale or foreign bytes
 //! are taken for a record.
 //!
-//! Guaranteed: [`Journal::append`] returns after the records are durable; [`Journal::open`] gives exactly
-//! the records before the first one that does not hold, and cuts the file there (a torn tail after a crash;
-//! or damage, in which case what followed counts as unknown and is fetched again). Not guaranteed: that
-//! the data files still hold what the journal says; the store re-hashes them at start.
+//! Guaranteed: [`Journal::append`] returns after the records are durable. [`Journal::open`] returns exactly the records
+//! before the first invalid one, and truncates the file there. An invalid record is a torn write or damage, and the
+//! blocks recorded after it are fetched again. Not guaranteed: that the data files still match the journal. The store
+//! rehashes them at startup.
 
 use super::error::{StoreError, io_error};
 use mooncake_proto::{
@@ -22,20 +22,20 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Frozen, like everything below about the format.
+/// Part of the stored format, like the constants below. They must not change.
 const MAGIC: &[u8; 8] = b"MCJOURNL";
 const VERSION: u32 = 1;
 const HEADER_BYTES: usize = 64;
-/// Kind (1), zero (3), block (4), digest (32), CRC-32 (4).
+/// The size of a record. Its fields, in bytes: kind (1), zero padding (3), block (4), digest (32), CRC-32 (4).
 const RECORD_BYTES: usize = 44;
 const KIND_VERIFIED: u8 = 1;
 const KIND_FORGOTTEN: u8 = 2;
 const KIND_OWN: u8 = 3;
-/// Records beyond the live ones before opening rewrites the file: bounds what peers that lie can make it
-/// grow to over restarts.
+/// Opening compacts a journal that has more than twice as many records as live blocks, plus this many. That bounds how
+/// far peers that send corrupt blocks can make it grow across restarts.
 const COMPACT_SLACK_RECORDS: u64 = 4096;
 
-/// What one record says.
+/// The content of one journal record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Entry {
     /// The block's bytes are durable and have this digest.
@@ -44,15 +44,15 @@ pub(crate) enum Entry {
     Forgotten(u32),
 }
 
-/// What is recorded of a verified block.
+/// The journal's data about a verified block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Recorded {
     pub(crate) digest: Digest,
-    /// This node read it from its source. Otherwise the digest is what peers announced.
+    /// Whether this node read the block from the source. Otherwise its digest is one that peers announced.
     pub(crate) own: bool,
 }
 
-/// What a journal belongs to.
+/// The manifest, block size and algorithm that a journal is valid for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Binding {
     pub(crate) manifest_digest: Digest,
@@ -75,7 +75,7 @@ fn header(binding: &Binding) -> [u8; HEADER_BYTES] {
     bytes[8..12].copy_from_slice(&VERSION.to_le_bytes());
     bytes[12..44].copy_from_slice(binding.manifest_digest.as_bytes());
     bytes[44..48].copy_from_slice(&binding.block_size.to_le_bytes());
-    // The algorithm's number is the one in its (frozen) encoding.
+    // Identify the algorithm by its number in the stored encoding, which never changes.
     bytes[48] = codec::encode(0, &binding.algorithm)[1];
     let crc = crc32fast::hash(&bytes[..60]);
     bytes[60..].copy_from_slice(&crc.to_le_bytes());
@@ -124,7 +124,7 @@ fn decode_record(header_crc: u32, index: u64, bytes: &[u8]) -> Option<Entry> {
     }
 }
 
-/// The verified blocks, and how many records are intact.
+/// Returns the verified blocks, and the number of intact records.
 fn replay(header_crc: u32, body: &[u8]) -> (BTreeMap<u32, Recorded>, u64) {
     let (mut known, mut records) = (BTreeMap::new(), 0);
     for chunk in body.as_chunks::<RECORD_BYTES>().0 {
@@ -138,7 +138,8 @@ fn replay(header_crc: u32, body: &[u8]) -> (BTreeMap<u32, Recorded>, u64) {
     (known, records)
 }
 
-/// Replays the data as it is and with correct checksums. Compacting the result must not change it.
+/// Fuzz target: replays `data` both unchanged and with corrected checksums, and asserts that compaction preserves the
+/// result.
 pub(crate) fn fuzz(data: &[u8]) {
     let mut summed = data.to_vec();
     for (index, record) in (0..).zip(summed.as_chunks_mut::<RECORD_BYTES>().0) {
@@ -155,7 +156,7 @@ pub(crate) fn fuzz(data: &[u8]) {
 }
 
 impl Journal {
-    /// A new, empty journal at `path`, in place of whatever is there. The caller syncs the folder.
+    /// Creates an empty journal at `path`, replacing any file there. The caller syncs the directory.
     pub(crate) fn create(path: &Path, binding: &Binding) -> Result<Self, StoreError> {
         Self::create_with(path, binding, &[])
     }
@@ -185,8 +186,8 @@ impl Journal {
         })
     }
 
-    /// Opens the journal at `path` and says which blocks it knows as verified. One that is missing or not
-    /// bound to `binding` is replaced by an empty one: its blocks are unknown.
+    /// Opens the journal at `path`, and returns the blocks that it records as verified. A journal that is missing or
+    /// does not match `binding` is replaced by an empty one.
     pub(crate) fn open(
         path: &Path,
         binding: &Binding,
@@ -244,7 +245,8 @@ impl Journal {
         ))
     }
 
-    /// Appends and syncs. After an error the tail is unknown: the journal must be opened again, not used.
+    /// Appends the entries, calls `between`, and syncs. After an error the end of the file is unknown, so the journal
+    /// must be reopened before further use.
     pub(crate) fn append(&mut self, entries: &[Entry], between: impl FnOnce()) -> Result<(), StoreError> {
         let mut bytes = Vec::with_capacity(entries.len() * RECORD_BYTES);
         for (i, entry) in entries.iter().enumerate() {
@@ -277,7 +279,7 @@ mod tests {
         Digest::sha256(&n.to_le_bytes())
     }
 
-    /// Both kinds occur.
+    /// A test entry. `own` alternates, so that both kinds of verified record occur.
     fn recorded(n: u32) -> Recorded {
         Recorded {
             digest: digest(n),
@@ -306,7 +308,7 @@ mod tests {
         want.remove(&3);
         want.insert(9, recorded(9));
         assert_eq!(Journal::open(&path, &binding()).unwrap().1, want);
-        // Verified again, with another digest: the later record counts.
+        // If a block is verified again with another digest, the later record wins.
         journal
             .append(&[Entry::Verified(3, recorded(33))], || ())
             .unwrap();
@@ -329,7 +331,7 @@ mod tests {
                 want.iter().take(whole).map(|(&b, &d)| (b, d)).collect(),
                 "{len} bytes"
             );
-            // And it goes on from there.
+            // Appending continues after the last complete record.
             journal
                 .append(&[Entry::Verified(77, recorded(77))], || ())
                 .unwrap();

@@ -1,4 +1,4 @@
-//! The facts about a local copy that never change: its files, their blocks, and its paths in the store.
+//! The immutable properties of a local copy: its files, their blocks, and its paths in the store.
 
 use super::{OWN, STAGED, STAGING, journal::Binding, manifests, naming, records::StagingRecord};
 use mooncake_proto::{
@@ -16,7 +16,7 @@ pub(super) const DATA: &str = "data";
 pub(super) const JOURNAL: &str = "journal";
 pub(super) const RECORD: &str = "record";
 
-/// Immutable, so it is read without a lock. Does no I/O.
+/// A copy's files, blocks and paths. It is immutable, so it is read without a lock. Does no I/O.
 #[derive(Debug)]
 pub(super) struct Layout {
     model: ModelRef,
@@ -58,7 +58,8 @@ impl Layout {
         &self.model
     }
 
-    /// An [outline](manifests::outline), whose encoding and digest may not be the manifest's.
+    /// The manifest's [outline](manifests::outline). It may lack the object ids, so its encoding and digest may differ
+    /// from the full manifest's.
     pub(super) fn manifest(&self) -> &Arc<Manifest> {
         &self.manifest
     }
@@ -127,7 +128,7 @@ impl Layout {
         }
     }
 
-    /// `manifest` is the whole one.
+    /// Builds the staging record. `manifest` must be the full manifest, not its outline.
     pub(super) fn staging_record(&self, generation: u64, manifest: &Manifest) -> StagingRecord {
         StagingRecord {
             model: self.model.clone(),

@@ -59,7 +59,7 @@ pub struct LocalCopy {
 }
 
 impl LocalCopy {
-    /// Creates an artifact in staging. The `recorded` blocks from its journal still have to be rehashed.
+    /// Creates a copy in staging. The `recorded` blocks from its journal still have to be rehashed.
     pub(super) fn staging(
         plumbing: Arc<StoreContext>,
         dir: DataDir,
@@ -87,7 +87,7 @@ impl LocalCopy {
         }
     }
 
-    /// Creates a published artifact with its sealed digests. It holds no blocks until [`Self::load`].
+    /// Creates a published copy with its sealed digests. It holds no blocks until [`Self::load`].
     pub(super) fn staged(
         plumbing: Arc<StoreContext>,
         dir: DataDir,
@@ -172,7 +172,7 @@ impl LocalCopy {
         self.layout.staging_path()
     }
 
-    /// The directory that the copy is, or will be, published as.
+    /// The directory in which the copy is, or will be, published.
     pub(crate) fn final_path(&self) -> &Path {
         self.layout.final_path()
     }
@@ -293,7 +293,7 @@ impl LocalCopy {
             .unwrap_or_default()
     }
 
-    /// `change` returns whether it has changed anything.
+    /// Updates the refused pins of a published copy. `change` returns whether it has changed the set.
     pub(crate) fn change_refused_pins(&self, change: impl FnOnce(&mut BTreeSet<String>) -> bool) {
         if self.if_published(|copy| change(&mut copy.refused_pins)) == Some(true) {
             self.plumbing.bump();
@@ -312,7 +312,7 @@ impl LocalCopy {
             .is_some_and(|current| Arc::ptr_eq(current, version))
     }
 
-    /// Changes whenever a file in the final directory is replaced.
+    /// A counter that increases whenever a file in the final directory is replaced.
     pub(crate) fn replacements(&self) -> u64 {
         self.locks.state().replacements()
     }

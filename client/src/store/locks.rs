@@ -26,7 +26,7 @@ enum Rank {
 /// A summary, with the value of [`State::replacements`] when it was computed.
 type CachedSummary = Option<(u64, ModelSummary)>;
 
-/// What the directory lock protects is on disk. This type lets a function require that lock.
+/// A token for the directory lock, which protects data on disk. A function takes it to require that lock.
 #[derive(Debug)]
 pub(super) struct FinalDirectory(());
 
@@ -97,7 +97,8 @@ impl Locks {
         self.take(Rank::Probe, || self.probe.write())
     }
 
-    /// Held, one block at a time, while the node has a file open for its own purposes, which a probe would take for a use.
+    /// Held, for one block at a time, while the node itself has a file open. A probe would mistake that for a use of
+    /// the model.
     pub(super) fn exclude_probes(&self) -> Guard<RwLockReadGuard<'_, Probe>> {
         self.take(Rank::Probe, || self.probe.read())
     }
@@ -160,7 +161,7 @@ mod order {
     use std::cell::RefCell;
 
     thread_local! {
-        /// The locks that this thread holds, each with the address of its set.
+        /// The locks that this thread holds, each with the address of the `Locks` that it belongs to.
         static HELD: RefCell<Vec<(usize, Rank)>> = const { RefCell::new(Vec::new()) };
     }
 

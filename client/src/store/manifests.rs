@@ -19,7 +19,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Callers read a model's objects one after the other, so the manifests that were used last stay for a moment.
+/// The number of full manifests that are cached. Callers read a model's objects in sequence, so they reuse one.
 const CACHED: usize = 4;
 const CACHED_FOR: Duration = Duration::from_secs(10);
 
@@ -28,7 +28,8 @@ fn has_lists(manifest: &Manifest) -> bool {
     files.any(|file| matches!(file.objects, ObjectIds::List(_)) && file.chunk_count > 1)
 }
 
-/// The manifest with empty lists of object ids, unless those take no more memory than its files.
+/// Returns the manifest with its lists of object ids emptied. If no file lists more than one id, that would save little
+/// memory, so the manifest is returned unchanged.
 pub(super) fn outline(manifest: Arc<Manifest>) -> Arc<Manifest> {
     if !has_lists(&manifest) {
         return manifest;
@@ -49,12 +50,12 @@ pub(super) fn outline(manifest: Arc<Manifest>) -> Arc<Manifest> {
     })
 }
 
-/// The whole manifests that were used recently.
+/// A cache of the full manifests, with object ids, that were used recently.
 #[derive(Debug, Default)]
 pub(super) struct WholeManifests {
-    /// The latest first.
+    /// The cached manifests, most recently used first.
     recent: Mutex<VecDeque<(Digest, Arc<Manifest>, Instant)>>,
-    /// Held while one is read, so that concurrent requests do not decode it once each.
+    /// Held while a manifest is read from the disk, so that concurrent requests decode it only once.
     reading: Mutex<()>,
 }
 
@@ -77,7 +78,7 @@ impl WholeManifests {
         Ok(manifest)
     }
 
-    /// A task brings the whole manifest, from which a lost or damaged record can be written again.
+    /// Caches a full manifest, such as the one in a task assignment. A lost or damaged record can be rewritten from it.
     pub(super) fn insert(&self, digest: Digest, manifest: &Arc<Manifest>) {
         if has_lists(manifest) {
             let mut recent = self.recent.lock();
@@ -94,7 +95,7 @@ impl WholeManifests {
 
 fn read(layout: &Layout) -> Result<Arc<Manifest>, StoreError> {
     let is_own = |manifest: &Manifest| manifest.digest() == layout.manifest_digest();
-    // In this order, because a copy gets its published record before it loses the other.
+    // Try the staging record first, because publishing writes the published record before it removes that one.
     let staging_error = match StagingRecord::read(&layout.staging_path().join(RECORD)) {
         Ok(Some((_, manifest))) if is_own(&manifest) => return Ok(Arc::new(manifest)),
         other => other.err(),

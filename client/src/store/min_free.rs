@@ -8,7 +8,7 @@ use std::str::FromStr;
 pub enum MinFree {
     /// A fixed size.
     Bytes(u64),
-    /// Of the filesystem's size; at least 0 and below 100.
+    /// A percentage of the filesystem's size: at least 0 and below 100.
     Percent(f64),
 }
 
@@ -39,7 +39,7 @@ impl FromStr for MinFree {
                 .map(Self::Percent)
                 .ok_or_else(|| "expected a percentage from 0% to below 100%, such as 15% or 7.5%".into());
         }
-        // Nobody means so few bytes.
+        // A bare number this small is almost certainly a percentage or a size with its unit left out.
         if text
             .parse::<f64>()
             .is_ok_and(|number| number > 0.0 && number < 4096.0)

@@ -5,7 +5,7 @@
 //! <root>/.mooncake/lock                                 one process per store
 //! <root>/.mooncake/store                                the store's random id
 //! <root>/.mooncake/location                             that directory's inode and birth time, which a copy changes
-//! <root>/.mooncake/fences[.recent]                      highest fencing token accepted per artifact
+//! <root>/.mooncake/fences[.recent]                      highest fencing token accepted per model version
 //! <root>/.mooncake/staging/<key>/{record,journal,data/} work in progress
 //! <root>/.mooncake/staged/<key>                         per published model: manifest, seal, digest list
 //! <root>/.mooncake/uses/<hash>                          per published model: an empty file, opened to record a use
@@ -133,7 +133,7 @@ const STAGING: &str = "staging";
 const STAGED: &str = "staged";
 const QUARANTINE: &str = "quarantine";
 const TRASH: &str = "trash";
-/// How long a node's start waits for rereads.
+/// How long node startup waits for changed files to be reread.
 const OPEN_WAIT: Duration = Duration::from_secs(2);
 
 /// A cheaply cloned handle to the store. Dropping the last one flushes pending blocks and stops the store's threads.
@@ -147,7 +147,7 @@ struct Inner {
     plumbing: Arc<StoreContext>,
     store_id: String,
     fences: Fences,
-    /// Held briefly, and never across I/O.
+    /// The copies in the store. This lock is held briefly, and never across I/O.
     artifacts: Mutex<BTreeMap<ModelRef, Arc<LocalCopy>>>,
     /// Held while a model's directories are created or removed.
     models: ModelLocks,
@@ -264,7 +264,7 @@ impl Store {
         space::capacity_bytes(self.root())
     }
 
-    /// The highest fencing token ever accepted, across all artifacts.
+    /// The highest fencing token ever accepted, across all model versions.
     pub(crate) fn highest_fence(&self) -> Fence {
         self.inner.fences.highest()
     }
@@ -280,12 +280,13 @@ impl Store {
         self.inner.fences.obey(model, fence)
     }
 
-    /// Like [`Store::artifacts`], but with the disowned ones, because it takes no copy's lock.
+    /// Like [`Store::artifacts`], but takes no copy's lock. It therefore includes disowned copies, whose directory was
+    /// replaced by one that does not hold the model.
     fn listed(&self) -> Vec<Arc<LocalCopy>> {
         Vec::from_iter(self.inner.artifacts.lock().values().cloned())
     }
 
-    /// Every artifact, including staging whose handle is closed.
+    /// Every copy, including staging whose handle is closed.
     pub(crate) fn artifacts(&self) -> Vec<Arc<LocalCopy>> {
         let mut artifacts = self.listed();
         artifacts.retain(|artifact| !artifact.is_disowned());
@@ -318,7 +319,7 @@ impl Store {
         }
     }
 
-    /// The artifact, in staging or staged; `None` if there is none or its handle is closed.
+    /// The model's copy, in staging or published. `None` if there is none or its handle is closed.
     pub fn find(&self, model: &ModelRef) -> Option<Arc<LocalCopy>> {
         self.inner
             .artifacts
@@ -333,12 +334,13 @@ impl Store {
         self.inner.plumbing.waiting_writers()
     }
 
-    /// A counter that increases when an artifact is added or removed, becomes whole or staged, or loses blocks.
+    /// A counter that increases when a copy is added or removed, becomes whole or staged, or loses blocks.
     pub fn changed(&self) -> watch::Receiver<u64> {
         self.inner.plumbing.changed.subscribe()
     }
 
-    /// Closes and unlists an artifact whose files are deleted or about to be. The caller holds the model's lock.
+    /// Closes a copy whose files are deleted or about to be, and removes it from the store's list. The caller holds the
+    /// model's lock.
     fn unlist(&self, artifact: &LocalCopy, why: &str) {
         let locks = artifact.locks.journal_and_directory();
         let was_published = artifact.is_published();

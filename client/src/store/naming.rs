@@ -1,11 +1,10 @@
 //! Directory names. They must not change, because they are stored and users rely on them.
 //!
-//! A component is kept readable (`org/name` becomes `org--name`, as model hubs do) and is injective: two
-//! different texts never share a name. What would collide is percent-encoded: `%` itself, control bytes,
-//! a leading `.`, and a `-` beside another `-` or a `/` (so that in the result an even run of dashes is
-//! always slashes and a single dash always a dash). The empty text is a lone `%`. A name over 255 bytes
-//! is cut and ends in `%.` and its SHA-256: no short name holds `%.`. Not guaranteed: that names differ
-//! on a filesystem that folds case or normalises Unicode.
+//! A component stays readable (`org/name` becomes `org--name`, as on model hubs), and two different texts never share a
+//! name. Characters that would collide are percent-encoded: `%` itself, control bytes, a leading `.`, and a `-` next to
+//! another `-` or a `/`. So in the result, an even run of dashes always means slashes, and a single dash means a dash.
+//! The empty text becomes a lone `%`. A name over 255 bytes is truncated and ends in `%.` and the text's SHA-256; no
+//! shorter name contains `%.`. Not guaranteed: that names differ on a filesystem that folds case or normalizes Unicode.
 
 use mooncake_proto::{digest::Digest, ids::ModelRef};
 use std::{fmt::Write, path::PathBuf};
@@ -56,7 +55,7 @@ pub(crate) fn final_path(model: &ModelRef) -> PathBuf {
         .collect()
 }
 
-/// One name for a whole [`ModelRef`]: a hint for people and a digest of the four components.
+/// A single file name for a [`ModelRef`]: a readable prefix of the model id, and a digest of all four components.
 pub(crate) fn key(model: &ModelRef) -> String {
     let mut bytes = Vec::new();
     for (_, text) in model.components() {
@@ -104,7 +103,7 @@ mod tests {
         );
     }
 
-    /// Undoes [`component`] for names that were not cut: proof that nothing collides.
+    /// Reverses [`component`] for names that were not truncated, which proves that no two of them collide.
     fn decode(name: &str) -> String {
         if name == "%" {
             return String::new();
@@ -133,7 +132,7 @@ mod tests {
 
     #[test]
     fn short_texts_never_collide() {
-        // Every text up to length 5 over the alphabet that makes trouble.
+        // Try every text of up to 5 characters over an alphabet that is likely to cause collisions.
         let mut seen: HashMap<String, String> = HashMap::new();
         let mut texts = vec![String::new()];
         for _ in 0..5 {
@@ -152,7 +151,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_is_a_file_name(text in "\\PC{0,256}|[-/%.\\x00-\\x1f]{0,256}") {
+        fn any_text_encodes_to_a_valid_file_name(text in "\\PC{0,256}|[-/%.\\x00-\\x1f]{0,256}") {
             let name = component(&text);
             prop_assert!(!name.is_empty() && name.len() <= 255 && !name.contains('/') && !name.contains('\0'));
             if !name.contains("%.") {

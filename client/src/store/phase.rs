@@ -1,6 +1,6 @@
 //! The phases of a local copy. Each owns its data, so a change of phase drops what no longer applies.
 //!
-//! These types do no I/O. They live under the artifact's state lock.
+//! These types do no I/O. They live under the copy's state lock.
 
 mod published;
 mod rescan;
@@ -19,7 +19,7 @@ pub(super) enum Phase {
     /// Removed, replaced or failed. The handle is no longer usable.
     Closed {
         why: String,
-        /// Its directory was not the published one, and did not prove to hold the model.
+        /// Whether the published directory was replaced by one that was not verified to hold the model.
         is_disowned: bool,
         /// Kept so that closing does not make a damaged copy look intact.
         damage: Option<Damage>,
@@ -65,7 +65,8 @@ impl Phase {
         }
     }
 
-    /// Keeps the first reason. Returns the written bytes that will now never be journaled.
+    /// Closes the copy. If it is already closed, the first reason is kept. Returns the number of written bytes that
+    /// will now never be journaled.
     pub(super) fn close(&mut self, why: String) -> u64 {
         let (unjournaled_bytes, is_disowned) = match self {
             Self::Staging(staging) => (staging.take_unjournaled(|_| true).1, false),

@@ -1,5 +1,5 @@
-//! What all artifacts of a store share: the directory's lock, open files, recent blocks, and the budget of bytes that
-//! are not yet journaled, with the thread that journals them.
+//! What all copies of a store share: the directory's lock, open files, recent blocks, and the budget of bytes that are
+//! not yet journaled, with the thread that journals them.
 
 use super::{
     bulk, checker::Checkers, descriptors::Descriptors, local_copy::LocalCopy, manifests::WholeManifests,
@@ -18,7 +18,8 @@ use std::{
 };
 use tokio::sync::{Notify, watch};
 
-/// A flush starts early once the unjournaled limit divided by this is pending. Writers use the rest during the sync.
+/// A flush starts early once the pending bytes reach the unjournaled limit divided by this. Writers use the rest of the
+/// limit during the sync.
 const FLUSH_BATCH_DIVISOR: u64 = 8;
 /// The delay before retrying a flush whose journal was locked, for example by a commit. Short enough for writers that
 /// wait for the budget, and long enough that polling costs next to nothing.
@@ -29,7 +30,7 @@ pub(crate) struct StoreContext {
     pub(crate) config: StoreConfig,
     /// `<root>/.mooncake`.
     pub(crate) own: PathBuf,
-    /// Holds the `flock`; released when the last artifact and the store are gone.
+    /// Holds the store's `flock`, which is released when the store and its last copy are dropped.
     pub(super) lock: File,
     pub(crate) descriptors: Arc<Descriptors>,
     pub(super) resources: Arc<Resources>,
@@ -64,7 +65,7 @@ struct Budget {
 }
 
 impl Drop for StoreContext {
-    /// Closing is not enough: a child process shares the descriptor until its exec.
+    /// Unlocks explicitly. Closing the file is not enough, because a forked child shares it until its `exec`.
     fn drop(&mut self) {
         let _ = self.lock.unlock();
     }
@@ -134,7 +135,8 @@ impl StoreContext {
     /// Queues `artifact` for the flusher, because it has verified blocks to journal.
     pub(super) fn dirty(&self, artifact: &Arc<LocalCopy>) {
         let mut budget = self.budget.lock();
-        // Otherwise the flusher already waits for the right deadline.
+        // Wake the flusher only for the first pending block or an urgent flush. Otherwise its deadline is already
+        // right.
         let wake = budget.dirty_since.is_none() || self.is_urgent(&budget);
         budget.dirty_since.get_or_insert_with(Instant::now);
         if !budget.dirty.iter().any(|a| Arc::ptr_eq(a, artifact)) {
@@ -207,8 +209,8 @@ impl StoreContext {
     }
 }
 
-/// Flushes the artifacts concurrently, and returns those whose journal was in use: a long commit must not delay the
-/// others, unless this is the last flush. A failure closes its artifact, whose next writer gets the error.
+/// Flushes the copies concurrently. Unless this is the last flush, it skips and returns those whose journal is locked,
+/// so that a long commit does not delay the others. A failure closes its copy, whose next writer gets the error.
 fn flush_all(artifacts: Vec<Arc<LocalCopy>>, is_last: bool) -> Vec<Arc<LocalCopy>> {
     let skipped = Mutex::new(Vec::new());
     let workers = artifacts

@@ -1,8 +1,9 @@
 //! The renames that end a [commit](super::commit).
 //!
-//! A first copy is published by **one rename that never replaces anything**, after its folders are synced and its record
-//! is written. A crash before the rename leaves complete staging and no final folder, and the next start removes the record.
-//! A crash after it leaves the final folder and its record, which the next start loads as published.
+//! A first copy is published by **one rename that never replaces anything**, after its directories are synced and its
+//! record is written. A crash before the rename leaves complete staging and no final directory, and the next start
+//! removes the record. A crash after it leaves the final directory and its record, which the next start loads as
+//! published.
 //!
 //! Where the final directory exists, each staged file is renamed into it, so a reader sees the old file or the new one.
 //! Other files, including those that an engine added, are not touched.
@@ -35,7 +36,8 @@ use std::{
 const KEEP_REPLACED_BYTES: u64 = 16 << 20;
 
 impl LocalCopy {
-    /// Moves durable, verified versions to their final paths. For a first copy they are those of all files, in order.
+    /// Moves durable, verified file versions to their final paths. For a first copy, `versions` has all files, in
+    /// order.
     pub(super) fn install(&self, seal: &Seal, versions: &[Arc<Version>]) -> Result<(), PublishError> {
         let mut journal = self.locks.journal();
         self.flush_locked(&mut journal)?;
@@ -125,7 +127,7 @@ impl LocalCopy {
         } else {
             rename_new(data, Path::new(path), &parent, Path::new(name))?;
         }
-        // Any other difference is left for the next check to find.
+        // Update the stamp only for the change that the rename caused. The next check finds any other difference.
         if let Some(stamp) =
             Stamp::of(&tree::metadata(&parent, name)?).filter(|now| now.is_renamed(version.stamp()))
         {
@@ -163,7 +165,7 @@ impl LocalCopy {
         Ok((dir, name))
     }
 
-    /// A free path in quarantine for what a file replaces. Only the latest version is kept.
+    /// Clears and returns the quarantine path for whatever file `index` replaces. Only the latest such entry is kept.
     fn quarantine_path(&self, index: usize) -> io::Result<PathBuf> {
         let dir = self.plumbing.own.join(QUARANTINE).join(naming::key(self.model()));
         fs::create_dir_all(&dir)?;
@@ -219,8 +221,8 @@ impl LocalCopy {
 fn rename_new(from_dir: impl AsFd, from: &Path, to_dir: impl AsFd, to: &Path) -> io::Result<()> {
     use rustix::io::Errno;
     match rustix::fs::renameat_with(&from_dir, from, &to_dir, to, RenameFlags::NOREPLACE) {
-        // The filesystem does not know the flag. The name was free a moment ago, and a plain rename of a folder
-        // replaces at most an empty folder.
+        // The filesystem does not support `NOREPLACE`. The name was free a moment ago, and a plain rename of a
+        // directory can replace only an empty directory.
         Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
             Ok(rustix::fs::renameat(from_dir, from, to_dir, to)?)
         }

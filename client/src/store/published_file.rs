@@ -17,7 +17,7 @@ use std::{
     },
 };
 
-/// Keeps one version of the file open, which also prevents eviction.
+/// A verifying reader of one published file. It keeps one version of the file open, which also prevents eviction.
 pub(crate) struct PublishedFile {
     artifact: Arc<LocalCopy>,
     version: Arc<Version>,
@@ -28,7 +28,7 @@ pub(crate) struct PublishedFile {
 }
 
 impl LocalCopy {
-    /// The CRCs of a file's pieces, from the one at `offset`.
+    /// The CRCs of a file's pieces, starting with the piece at `offset`. Zero means unknown.
     fn crcs_from<'a>(&self, version: &'a Version, offset: u64) -> &'a [AtomicU32] {
         let size_bytes = self.layout.files()[version.index].size_bytes;
         let unknown = || {
@@ -39,7 +39,7 @@ impl LocalCopy {
         &version.crcs.get_or_init(unknown)[(offset / PIECE_BYTES) as usize..]
     }
 
-    /// Only for a block whose digest is right.
+    /// Stores the CRCs of a block's pieces. The caller must have verified the block's digest.
     pub(super) fn note_crcs(&self, version: &Version, block: u32, found: &PieceCrcs) {
         let noted = self.crcs_from(version, self.layout.block_range(block).offset);
         for (noted, &crc) in noted.iter().zip(&found.crcs) {
@@ -65,7 +65,8 @@ impl LocalCopy {
 }
 
 impl PublishedFile {
-    /// Returns the first bytes of a range that is not empty, up to the end of their piece. A bad block is reported. Blocking.
+    /// Reads the start of a non-empty range, up to the end of the piece that contains it. Reports a bad block to the
+    /// checker. Blocking.
     pub(crate) fn read(&mut self, range: Range<u64>) -> io::Result<&[u8]> {
         let offset = range.start - range.start % PIECE_BYTES;
         if self.offset != Some(offset) {

@@ -16,7 +16,7 @@ use rustix::fs::{Advice, OFlags};
 use std::{fs::File, io, num::NonZeroU64, os::unix::fs::FileExt, path::PathBuf, sync::Arc, time::Instant};
 
 impl LocalCopy {
-    /// A shared descriptor of a version.
+    /// Returns a shared descriptor for this version of a file, and opens one if none is cached.
     pub(super) fn descriptor(&self, version: &Version, access: Access) -> io::Result<Arc<File>> {
         if let Some(file) = self.plumbing.descriptors.get(version.id, access) {
             return Ok(file);
@@ -37,7 +37,8 @@ impl LocalCopy {
     }
 
     pub(super) fn share_descriptor(&self, version: &Version, file: File, access: Access) -> Arc<File> {
-        // Under `relatime`, an access time from an upload would also hide the day's real reads. This fails on another user's file.
+        // Uploads must not update the access time: under `relatime`, that would hide real reads for a day. Setting the
+        // flag fails on another user's file, which is ignored.
         let _ = rustix::fs::fcntl_getfl(&file)
             .and_then(|flags| rustix::fs::fcntl_setfl(&file, flags | OFlags::NOATIME));
         if self.is_direct() && !self.is_adopted(version.index) {
@@ -93,7 +94,8 @@ impl LocalCopy {
         Ok(bytes)
     }
 
-    /// Passes a verified block to a checksum: whole if it is recent or inherited, or else in pieces that fit `scratch`.
+    /// Passes a verified block to a checksum. A block that is cached in memory or inherited is passed whole, and any
+    /// other in pieces that fit `scratch`.
     pub(crate) fn read_pieces(
         &self,
         block: u32,
@@ -219,7 +221,7 @@ impl LocalCopy {
         known.clone().map(|(_, summary)| summary)
     }
 
-    /// Where an object's bytes are; `None` if the manifest has no such object. Blocking.
+    /// Locates an object's bytes in the copy. `None` if the manifest has no such object. Blocking.
     pub(crate) fn object(&self, id: &str) -> Result<Option<ObjectRange>, super::StoreError> {
         let Some((file, chunk)) = self.plumbing.manifests.get(&self.layout)?.find_object(id) else {
             return Ok(None);

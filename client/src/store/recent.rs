@@ -1,4 +1,4 @@
-//! Keeps the latest directly written blocks in memory, for those who are about to read them.
+//! Keeps the latest blocks that were written with direct I/O in memory, for readers that will need them soon.
 //!
 //! A direct write leaves nothing in the page cache, so a relay or a file's checksum would read each block back from the
 //! disk. Blocks are kept only while their model has such a reader. The cache borrows up to half of the node's window,
@@ -15,10 +15,10 @@ use std::{
 };
 use tokio::sync::OwnedSemaphorePermit;
 
-/// A reader that is further behind reads from the disk, so that a paused transfer gives the window back.
+/// How long a block is kept, so that a paused transfer returns its memory. Slower readers read from the disk.
 const MAX_AGE: Duration = Duration::from_secs(10);
 
-/// An artifact's id and a block number.
+/// A copy's id and a block number.
 type Key = (u64, u32);
 
 /// Who reads a model's blocks soon after they are written.
@@ -33,19 +33,19 @@ pub(crate) enum Reader {
 #[derive(Debug)]
 pub(super) struct RecentBlocks {
     window: ByteBudget,
-    /// The part of the window that the cache may borrow.
+    /// The part of the node's memory window that the cache may borrow.
     share: ByteBudget,
-    /// A leaf lock.
+    /// A leaf lock: no other lock of the store is taken while it is held.
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
     entries: BTreeMap<Key, Entry>,
-    /// By [`Entry::number`], with the time of insertion.
+    /// The key and insertion time of each entry, by [`Entry::number`].
     order: BTreeMap<u64, (Key, Instant)>,
     inserted: u64,
-    /// By artifact, how many of each kind of [`Reader`] it has.
+    /// The number of readers of each [`Reader`] kind, by copy id.
     readers: HashMap<u64, [usize; 2]>,
 }
 
@@ -56,7 +56,7 @@ struct Entry {
     bytes: Bytes,
 }
 
-/// An upload may outlast the entry, so the permits stay with the bytes.
+/// A block's buffer with its memory permits. They stay together, because an upload may outlive the cache entry.
 struct Charged {
     buffer: Buffer,
     _permits: (OwnedSemaphorePermit, OwnedSemaphorePermit),
@@ -138,7 +138,8 @@ impl RecentBlocks {
         }
     }
 
-    /// The block, if it is here with this digest. A checksum takes it out unless a peer may still ask for it.
+    /// Returns the block if it is cached with this digest. A read for a checksum also removes it, unless a peer may
+    /// still request it.
     pub(super) fn get(&self, key: Key, digest: Digest, reader: Reader) -> Option<Bytes> {
         let mut state = self.state.lock();
         let entry = state.entries.get(&key).filter(|entry| entry.digest == digest)?;
@@ -217,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn paused_transfer_gives_the_window_back() {
+    fn expired_blocks_return_their_memory_to_the_window() {
         let (cache, window) = cache();
         let _reader = cache.add_reader(1, Reader::Peer);
         insert(&cache, 0);
@@ -228,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn evicted_block_counts_until_its_upload_ends() {
+    fn evicted_block_uses_memory_budget_until_its_upload_ends() {
         let (cache, _window) = cache();
         let _reader = cache.add_reader(1, Reader::Peer);
         insert(&cache, 0);
@@ -241,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn checksum_frees_a_block_unless_a_peer_may_want_it() {
+    fn checksum_read_evicts_a_block_unless_a_peer_is_subscribed() {
         let (cache, _window) = cache();
         let (_checksum, peer) = (
             cache.add_reader(1, Reader::Checksum),

@@ -48,7 +48,7 @@ pub(crate) struct StagingRecord {
     pub(crate) generation: u64,
     pub(crate) block_size: u32,
     pub(crate) algorithm: Algorithm,
-    /// [`Manifest::encode`].
+    /// The output of [`Manifest::encode`].
     pub(crate) manifest: Vec<u8>,
 }
 
@@ -58,11 +58,11 @@ pub(crate) struct StagedRecord {
     pub(crate) model: ModelRef,
     pub(crate) generation: u64,
     pub(crate) seal: Seal,
-    /// [`Manifest::encode`].
+    /// The output of [`Manifest::encode`].
     pub(crate) manifest: Vec<u8>,
-    /// One per block.
+    /// The digest of each block.
     pub(crate) digests: Vec<Digest>,
-    /// Parallel to the manifest's files.
+    /// The metadata of each file, in manifest order.
     pub(crate) files: Vec<StagedFile>,
     /// Distinguishes the published directory from another one that was put at its path.
     pub(crate) folder: FolderIdentity,
@@ -83,7 +83,7 @@ impl std::fmt::Display for FolderIdentity {
 }
 
 impl FolderIdentity {
-    /// `false` where the filesystem does not know.
+    /// Whether this was created after `other`. `false` if the filesystem has no birth times.
     pub(super) fn is_younger_than(self, other: Self) -> bool {
         other.born_ns != 0 && self.born_ns > other.born_ns
     }
@@ -105,8 +105,8 @@ impl FolderIdentity {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct StagedFile {
     pub(crate) mtime_ns: i64,
-    /// As the manifest beside it declares it. Nothing reads it: the manifest says the same.
-    /// It stays because the encoding is frozen.
+    /// The SHA-256 that the manifest declares for the file. It is never read, and remains only because the stored
+    /// encoding must not change.
     pub(crate) sha256: Option<Digest>,
 }
 

@@ -29,7 +29,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-/// File names in the store's own folder.
+/// File names in the store's internal directory.
 pub(super) const LOCK: &str = "lock";
 pub(super) const ID: &str = "store";
 const LOCATION: &str = "location";
@@ -59,7 +59,7 @@ pub(super) fn open_root(
             why: format!("its id is not text; {RESTORE_OR_EMPTY}"),
         })?,
         None => {
-            // The id is written before this folder is made.
+            // The id is written before this directory is created, so the id must have been removed.
             if own.join(STAGED).exists() {
                 tracing::warn!(path = %path.display(), "the store's id was removed; registering as a new disk");
             }
@@ -75,7 +75,8 @@ pub(super) fn open_root(
     sync_dir(&root)?;
     if let Some(parent) = root.parent() {
         match File::open(parent) {
-            // A directory that may not be listed cannot be synced. Journaling file systems have stored the name with the root.
+            // A directory without read permission cannot be synced. On journaling file systems, syncing the root has
+            // already made its entry durable.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
             opened => opened
                 .and_then(|parent| parent.sync_all())
@@ -92,7 +93,7 @@ pub(super) fn open_root(
 }
 
 fn lock(root: &Path, path: &Path) -> Result<File, StoreError> {
-    // Kept open read-only, so that the filesystem can be, or become, read-only.
+    // The lock file is kept open read-only, so that the filesystem can be, or become, read-only.
     if !path.exists() {
         File::create(path).map_err(io_error("create", path))?;
     }
@@ -172,14 +173,14 @@ pub(crate) fn artifacts(
             }
         }
     }
-    // Until every record names its new directory, the next start must still see the move.
+    // Keep the old location until every record names its new directory, so that the next start still detects the move.
     let is_settled = unknown.is_empty() && found.values().all(|artifact| !artifact.has_failed_to_record());
     if earlier != location && (is_settled || new_location.is_none()) {
         let _ = fs::write(location_path, location);
     }
     for path in list(&plumbing.own.join(STAGING))? {
         if path.file_name().is_some_and(|name| unknown.contains(name)) {
-            continue; // perhaps left over from a publish
+            continue; // It may be left over from publishing that model.
         }
         let discarded = match staging(plumbing, &path) {
             Ok(Some(artifact)) if !found.contains_key(artifact.model()) => {
@@ -241,8 +242,8 @@ pub(super) fn staging(plumbing: &Arc<StoreContext>, path: &Path) -> Result<Optio
     )))
 }
 
-/// The published model of a record; `None` where it is not (or not any more) published. `new_location` identifies the
-/// store's own directory, if the store was copied there.
+/// Loads the published copy that the record at `path` describes. `None` if it is not, or no longer, published.
+/// `new_location` identifies the store's internal directory, if the store was copied there.
 pub(crate) fn staged(
     plumbing: &Arc<StoreContext>,
     path: &Path,
@@ -296,7 +297,7 @@ pub(crate) fn staged(
     if artifact.is_disowned() {
         return Ok(None);
     }
-    // The rename may have been the last thing before a crash.
+    // A crash may have followed the publishing rename before it was synced.
     sync_dir(artifact.final_path().parent().expect("four components"))?;
     if artifact.layout.staging_path().exists()
         && let Err(error) = discard(plumbing, artifact.layout.staging_path())
@@ -322,7 +323,7 @@ pub(crate) enum Fault {
 }
 
 impl Fault {
-    /// Only an error about the path itself counts as damage.
+    /// Classifies an I/O error. Only an error about the path itself counts as damage.
     pub(super) fn of(path: &Path, error: io::Error) -> Self {
         let gone = matches!(
             error.kind(),
@@ -344,7 +345,7 @@ impl Fault {
     }
 }
 
-/// Whether this process lacked something, so that the error says nothing about the file.
+/// Whether the error is a temporary shortage, such as of descriptors or memory, and so says nothing about the file.
 pub(super) fn is_shortage(error: &io::Error) -> bool {
     let shortages = [
         libc::EMFILE,
@@ -386,7 +387,7 @@ pub(crate) fn discard(plumbing: &StoreContext, path: &Path) -> Result<(), StoreE
 
 /// [`discard`], with the name in the trash taken from `name`.
 pub(super) fn discard_as(plumbing: &StoreContext, path: &Path, name: &Path) -> Result<(), StoreError> {
-    // Someone may have removed it to free space.
+    // Someone may have removed the trash directory to free space.
     let _ = fs::create_dir(plumbing.own.join(TRASH));
     let to = plumbing.own.join(TRASH).join(unique(name));
     match fs::rename(path, &to) {

@@ -45,7 +45,8 @@ impl Store {
         Ok(self.delete_files(model, held)?)
     }
 
-    /// `held` identifies the directory if its record is gone or out of date.
+    /// Deletes a model's files and records. `held` identifies the published directory in case its record is gone or out
+    /// of date.
     fn delete_files(&self, model: &ModelRef, held: Option<FolderIdentity>) -> Result<(), StoreError> {
         let (plumbing, key) = (&self.inner.plumbing, naming::key(model));
         let record = plumbing.own.join(STAGED).join(&key);
@@ -101,7 +102,7 @@ pub(super) fn tree(path: &Path) -> io::Result<()> {
     let (mut dirs, mut entered) = (vec![path.to_owned()], Vec::new());
     let is_denied = |error: &io::Error| error.kind() == ErrorKind::PermissionDenied;
     while let Some(dir) = dirs.pop() {
-        // Unlike a comparison of device numbers, this also detects a bind mount.
+        // `rmdir` fails with `EBUSY` on a mount point. Unlike comparing device numbers, this also detects bind mounts.
         match fs::remove_dir(&dir) {
             Ok(()) if dir == path => return Ok(()),
             Ok(()) => continue,

@@ -25,7 +25,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The size of one step. It takes milliseconds, after which other tasks can run and a cancellation is noticed.
+/// The bytes that one rescan step reads. That takes milliseconds, after which other tasks can run and a cancellation is
+/// noticed.
 const STEP_BYTES: u64 = 16 << 20;
 /// How long one block waits for a free descriptor before it is fetched again instead.
 const SHORTAGE_WAIT: Duration = Duration::from_secs(2);
@@ -105,7 +106,7 @@ impl LocalCopy {
             }
         }
         let outcome = self.if_staging(|staging| staging.rescan.finish_step(step));
-        // If this thread stops now, another must continue the prefix.
+        // Wake the other threads: if this one stops now, another must continue its unfinished prefix.
         self.locks.notify_idle();
         self.bump();
         match outcome {
@@ -164,7 +165,7 @@ impl LocalCopy {
 
     fn end_rescan(&self, mut damaged: Vec<u32>) {
         let mut journal = self.locks.journal();
-        // Some may have been written again meanwhile.
+        // Some damaged blocks may have been written again meanwhile.
         damaged.retain(|&block| !self.has(block));
         damaged.sort_unstable();
         tracing::info!(model = %self.model(), verified = self.have_count(), damaged = damaged.len(), "staging re-hashed");
@@ -185,7 +186,8 @@ impl LocalCopy {
         self.plumbing.bump();
     }
 
-    /// Returns whether `consume` got exactly the journaled bytes.
+    /// Rehashes one journaled block, and marks it as held if it matches. Returns whether `consume` got exactly the
+    /// journaled bytes.
     pub(super) fn rescan_block(
         &self,
         block: u32,
@@ -193,7 +195,7 @@ impl LocalCopy {
         buffer: &mut Buffer,
         consume: impl FnMut(&[u8]),
     ) -> bool {
-        // A version must be dropped after the state lock.
+        // Declared first, because a version must be dropped after the state lock is released.
         let mut version = None;
         let mut state = self.locks.state();
         if !state.held().has(block) && state.phase.staging().is_some() && state.claim(block) {
@@ -215,7 +217,7 @@ impl LocalCopy {
         version.is_some()
     }
 
-    /// The version that has the block, if the disk still has the journaled bytes.
+    /// Reads a block from the disk. Returns the file version that holds it, if the bytes match `digest`.
     fn read_journaled(
         &self,
         block: u32,
@@ -247,8 +249,8 @@ impl LocalCopy {
         (hasher.finish() == digest).then_some(version)
     }
 
-    /// Hands the staging to a new task. Returns `false` if its files or the final path are not as this handle left them,
-    /// and fails if something else is in the way there.
+    /// Hands the staging over to a new task. Returns `false` if its files or the final path have changed since this
+    /// handle used them. Fails if something unrelated occupies the final path.
     pub(super) fn resume(&self) -> Result<bool, StoreError> {
         // This lock excludes a commit's renames, so whatever is at the final path of an unpublished copy is not ours.
         let mut journal = self.locks.journal();

@@ -1,10 +1,10 @@
-//! Takes files that another model on this node already has, matched by size and declared digest, or as the same object
-//! of a bucket.
+//! Reuses files that another model on this node already has. Files match by size and declared digest, or by being the
+//! same object in a bucket. The file that supplies the data is called the donor.
 //!
 //! Where the filesystem can, a file is cloned, which moves no bytes. A clone is trusted if its origin is unchanged and
 //! was verified recently. Otherwise the commit rereads it. Other files are copied and verified block by block.
 //!
-//! Of a file that has changed since another version of its model, the blocks that are the same are cloned instead of written.
+//! If a file differs from the one in another version of its model, its unchanged blocks are cloned instead of written.
 
 use super::{
     LocalCopy, Store, WriteError,
@@ -36,11 +36,11 @@ use std::{
     time::Duration,
 };
 
-/// For how long after this process wrote or read a copy its clones need no reread.
+/// Clones of a copy need no reread for this long after this process wrote or read that copy.
 const CLONE_TRUST: Duration = Duration::from_secs(3600);
-/// A smaller file is copied as quickly as it is cloned.
+/// The smallest file that is cloned. A smaller file is copied as quickly as it is cloned.
 const MIN_CLONE_BYTES: u64 = 1 << 20;
-/// The most that one system call clones.
+/// The maximum number of bytes that one system call clones.
 const CLONE_STEP_BYTES: u64 = 4 << 30;
 /// The bytes that one [`Reuse::step`] copies. That takes milliseconds, after which other tasks can run.
 const COPY_STEP_BYTES: u64 = 16 << 20;
@@ -52,11 +52,12 @@ pub(crate) struct Reusable {
     pub(crate) scope: Option<Arc<Scope>>,
     /// The models from the same directory of a bucket, where a path, a size, an ETag and a time identify an object.
     pub(crate) bucket_copies: Vec<ModelRef>,
-    /// Set for a download.
+    /// Where to find files that earlier downloads have finished. Set only for a download from the source.
     pub(crate) salvageable: Option<Salvageable>,
 }
 
-/// Equal for files with the same content: by their digest, or by all that a listing of the same directory says of them.
+/// A key that is equal for files with the same content. It uses the file's digest or, for files from the same directory
+/// of a bucket, all listed metadata.
 fn content_key(file: &ManifestFile, is_from_bucket: bool) -> Option<Vec<u8>> {
     let listed = match file.checksum.is_digest() {
         true => None,
@@ -68,7 +69,7 @@ fn content_key(file: &ManifestFile, is_from_bucket: bool) -> Option<Vec<u8>> {
     Some(codec::encode(0, &(file.size_bytes, &file.checksum, listed)))
 }
 
-/// Finds an intact file among `others` for each of the artifact's files at `indexes`.
+/// Finds an intact file among `others` for each of the copy's files at `indexes`.
 fn find_donors(
     artifact: &LocalCopy,
     indexes: impl Iterator<Item = usize>,
@@ -110,9 +111,10 @@ fn find_donors(
 /// The files of other models that one copy takes blocks from.
 #[derive(Debug, Default)]
 pub(super) struct Donors {
-    /// By file, the published file with the same content.
+    /// For each file index, a published file with the same content.
     identical: BTreeMap<usize, Donor>,
-    /// By file, the file at the same path in another version of the model, which may have blocks in common with it.
+    /// For each file index, the file at the same path in another version of the model, which may have blocks in common
+    /// with it.
     predecessors: BTreeMap<usize, Donor>,
     copying: Vec<u32>,
 }
@@ -123,7 +125,8 @@ impl Donors {
         &self.copying
     }
 
-    /// A block of this file proved wrong, so the next one is written instead of cloned. Returns where it may have come from.
+    /// Stops cloning blocks of this file from its predecessor, after one proved wrong. Returns the donor that the block
+    /// may have come from.
     pub(super) fn distrust(&mut self, index: usize) -> Option<Donor> {
         let predecessor = self.predecessors.remove(&index);
         self.identical.get(&index).cloned().or(predecessor)
@@ -170,7 +173,7 @@ impl Donor {
     }
 }
 
-/// For each file of several blocks, the first one with its path among the other versions of its model.
+/// For each file of more than one block, finds the first file with the same path in another version of the model.
 fn predecessors(artifact: &LocalCopy, others: &[Arc<LocalCopy>]) -> BTreeMap<usize, Donor> {
     let files = artifact.layout.files().iter().enumerate();
     let large = files.filter(|(index, _)| artifact.blocks().of_file(*index).len() > 1);
@@ -191,7 +194,7 @@ fn predecessors(artifact: &LocalCopy, others: &[Arc<LocalCopy>]) -> BTreeMap<usi
     found
 }
 
-/// The ranges of the calls that clone `bytes`.
+/// Splits `bytes` into the ranges that one clone call each covers.
 fn steps(bytes: Range<u64>) -> impl Iterator<Item = Range<u64>> {
     let starts = bytes.clone().step_by(CLONE_STEP_BYTES as usize);
     starts.map(move |start| start..bytes.end.min(start + CLONE_STEP_BYTES))
@@ -206,7 +209,7 @@ enum Cloned {
     Unsupported,
 }
 
-/// The blocks that are left to copy. A fetch leaves them alone until this is dropped.
+/// The blocks that are left to copy from other models. The transfer does not fetch them until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Reuse {
     artifact: Arc<LocalCopy>,
@@ -222,7 +225,7 @@ impl Reuse {
             let Some(&block) = self.blocks.get(self.next.fetch_add(1, Ordering::Relaxed)) else {
                 return false;
             };
-            // The transfer gets the blocks that are left, and reports what is wrong with the disk.
+            // Stop copying. The transfer fetches the remaining blocks, and reports the disk error itself.
             if self.artifact.copy_block(block, &mut bytes).is_err() {
                 self.next.store(self.blocks.len(), Ordering::Relaxed);
             }
@@ -246,7 +249,7 @@ impl Drop for Reuse {
 impl Store {
     /// The published models that may supply files, intact and recently verified ones first.
     fn suppliers(&self, artifact: &LocalCopy, reusable: &Reusable) -> Vec<Arc<LocalCopy>> {
-        // A node may have thousands of copies, so those that cannot match are passed over without taking their locks.
+        // A node may have thousands of copies, so those that cannot match are skipped without taking their locks.
         let hint = |file: &ManifestFile| (file.size_bytes, file.checksum.sha256());
         let files = artifact.layout.files();
         let hints: HashSet<_> = files
@@ -284,8 +287,9 @@ impl Store {
         others
     }
 
-    /// Creates the files that [`Self::reuse_files`] will clone as clones from the start, so that no space is reserved for
-    /// them. Their content does not count yet. Whatever fails here is allocated in the usual way. Blocking.
+    /// Creates, as clones, the files that [`Self::reuse_files`] will clone later, so that no space is reserved for
+    /// them. Their blocks do not count as held yet. A file that cannot be cloned here is allocated in the usual way.
+    /// Blocking.
     pub(super) fn allocate_as_clones(&self, artifact: &LocalCopy, reusable: &Reusable) {
         let ((dir, _), files) = (artifact.dir.staging_tree(), artifact.layout.files());
         let large = (0..files.len()).filter(|index| files[*index].size_bytes >= MIN_CLONE_BYTES);
@@ -298,7 +302,7 @@ impl Store {
         }
         for (index, donor) in donors {
             let clone = || {
-                // With another block size the file is copied, and a write to a clone takes space.
+                // Skip a donor with another block size. Its file would be copied, and writing to a clone takes space.
                 donor.digest(
                     artifact,
                     artifact
@@ -325,8 +329,8 @@ impl Store {
         }
     }
 
-    /// Takes what an adopted directory has, clones what it can from published models, and returns what can be copied
-    /// from them. Blocking.
+    /// Accepts the matching files of an adopted directory, and clones files from published models where possible.
+    /// Returns the blocks that must be copied from those models instead. Blocking.
     pub(crate) fn reuse_files(
         &self,
         artifact: &Arc<LocalCopy>,
@@ -336,7 +340,8 @@ impl Store {
         let resumed = artifact.local_blocks();
         let is_missing = |block: &u32| !artifact.has(*block) && resumed.binary_search(block).is_err();
         let files = artifact.layout.files();
-        // Only its donor can vouch for a complete object that was not downloaded. An earlier task's may be from another store.
+        // A bucket object that was not downloaded is verified only through its donor. Drop the donors that an earlier
+        // task found for such objects, because they may come from another object store.
         let is_object = |index: &usize| Listed::of(&files[*index]).is_some();
         artifact
             .locks
@@ -411,7 +416,8 @@ impl Store {
 }
 
 impl LocalCopy {
-    /// Whether all of the file's blocks are those of a published file that has its declared digest, or is the same object.
+    /// Whether all of the file's blocks match a published file that has the same declared digest, or is the same bucket
+    /// object.
     pub(crate) fn is_proven_by_donor(&self, index: usize) -> bool {
         let donor = self.locks.state().donors.identical.get(&index).cloned();
         donor.is_some_and(|donor| {
@@ -427,7 +433,8 @@ impl LocalCopy {
         !self.locks.state().donors.identical.is_empty()
     }
 
-    /// `Some(false)`: the filesystem cannot clone. `None`: this file cannot be cloned.
+    /// Clones a whole file from `donor`. Returns `Some(false)` if the filesystem cannot clone, and `None` if only this
+    /// file cannot be cloned.
     fn clone_file(&self, index: usize, donor: &Donor, pace: Pace<'_>) -> Option<bool> {
         let (blocks, size_bytes) = (
             self.blocks().of_file(index),
@@ -454,7 +461,7 @@ impl LocalCopy {
         Some(true)
     }
 
-    /// Returns whether `to` now has the block with this digest, as a clone from its predecessor.
+    /// Clones a block from the file's predecessor, if that has the same digest. Returns whether `to` now has the block.
     pub(super) fn clone_block(&self, to: &Version, range: BlockRange, digest: Digest) -> bool {
         let donor = self.locks.state().donors.predecessors.get(&range.file).cloned();
         let Some(donor) = donor.filter(|donor| donor.digest(self, range) == Some(digest)) else {
@@ -477,7 +484,7 @@ impl LocalCopy {
         false
     }
 
-    /// `None` if the donor has gone or is damaged.
+    /// Clones a byte range from `donor` into `to`. `None` if the donor is gone or damaged.
     fn clone_bytes(&self, donor: &Donor, to: &Version, bytes: Range<u64>, pace: Pace<'_>) -> Option<Cloned> {
         let other = donor.artifact.upgrade()?;
         let from = other
@@ -506,7 +513,7 @@ impl LocalCopy {
         Some(read_at.map_or(Cloned::Unverified, |_| Cloned::Trusted))
     }
 
-    /// Fails only if this copy cannot be written.
+    /// Copies one block from its donor. Fails only if this copy cannot be written.
     fn copy_block(self: &Arc<Self>, block: u32, bytes: &mut Vec<u8>) -> Result<(), WriteError> {
         let range = self.layout.block_range(block);
         let donor = self.locks.state().donors.identical.get(&range.file).cloned();
@@ -530,7 +537,7 @@ impl LocalCopy {
         Ok(())
     }
 
-    /// Reads a range of a published file that is not one of its blocks, and verifies the blocks that it overlaps.
+    /// Reads a range of a published file that is not aligned to its blocks, and verifies the blocks that it overlaps.
     fn read_across(&self, index: usize, range: BlockRange, bytes: &mut Vec<u8>) -> Option<()> {
         let (wanted, mut read) = (bytes_of(range), Vec::new());
         bytes.clear();

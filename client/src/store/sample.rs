@@ -6,13 +6,13 @@ use std::{collections::HashMap, ops::Range, sync::Arc};
 
 #[derive(Debug, Default)]
 pub(crate) struct Sampler {
-    /// By artifact id, where its last range ended.
+    /// For each copy id, the file index at which its last range ended.
     cursors: Mutex<HashMap<u64, usize>>,
 }
 
 impl Sampler {
-    /// Gives each published artifact a range of its files, `budget` files in all. Small models are covered on every
-    /// call. Large ones share the rest of the budget, and continue where their last range ended.
+    /// Gives each published copy a range of its files, `budget` files in all. Small models are covered on every call.
+    /// Large ones share the rest of the budget, and continue where their last range ended.
     pub(crate) fn next(
         &self,
         mut artifacts: Vec<Arc<LocalCopy>>,
@@ -33,7 +33,7 @@ impl Sampler {
     }
 }
 
-/// The largest limit that keeps the total within `budget`, but at least 1.
+/// The largest number of files per model that keeps the total within `budget`, but at least 1.
 fn limit_per_model(mut file_counts: Vec<usize>, mut budget: usize) -> usize {
     file_counts.sort_unstable();
     for (index, &count) in file_counts.iter().enumerate() {

@@ -22,11 +22,11 @@ const BYTES_PER_FILE: u64 = 512;
 /// The filesystem's space at one moment, in bytes.
 #[derive(Clone, Copy, Debug)]
 struct Space {
-    /// As the filesystem reports it.
+    /// The free bytes that the filesystem reports.
     free: u64,
-    /// Promised to transfers, but not yet allocated.
+    /// The bytes that are reserved for transfers, but not yet allocated.
     booked: u64,
-    /// `--min-free`.
+    /// The bytes that `--min-free` keeps free.
     min_free: u64,
 }
 
@@ -92,7 +92,7 @@ pub(crate) fn capacity_bytes(root: &Path) -> io::Result<u64> {
     Ok(stat.f_blocks.saturating_mul(stat.f_frsize))
 }
 
-/// The bytes of an artifact's files that are still to be allocated.
+/// The bytes of a copy's files that are still to be allocated.
 fn data_bytes(artifact: &LocalCopy) -> u64 {
     let (dir, manifest) = artifact.dir.staging_tree();
     let total: u64 = manifest.files.iter().map(|file| file.size_bytes).sum();
@@ -108,7 +108,7 @@ fn overhead_bytes(artifact: &LocalCopy) -> u64 {
 impl Store {
     /// Space that sparse staging files will still take. The filesystem reports it as free.
     pub(super) fn reserved_bytes(&self) -> u64 {
-        // Each new copy asks, and the sum takes the lock of every other copy.
+        // Skip the sum if possible: this runs for every new copy, and the sum locks every other copy.
         if !self.inner.has_sparse_files.load(Ordering::SeqCst) {
             return 0;
         }
@@ -120,7 +120,7 @@ impl Store {
     }
 
     fn space(&self) -> io::Result<Space> {
-        // Before the free space, so that a block which is written meanwhile is counted twice rather than not at all.
+        // Read this before the free space, so that a block written in between is counted twice rather than not at all.
         let booked = self.reserved_bytes();
         Ok(Space {
             booked,
@@ -129,7 +129,7 @@ impl Store {
         })
     }
 
-    /// Fails unless the rest of the artifact fits on the filesystem. Returns the bytes that it needs.
+    /// Fails unless the rest of the copy fits on the filesystem. Returns the bytes that it needs.
     pub(super) fn check_space(&self, artifact: &LocalCopy) -> Result<u64, StoreError> {
         let data_bytes = data_bytes(artifact);
         let needed_bytes = data_bytes + overhead_bytes(artifact);
@@ -249,7 +249,7 @@ impl Store {
         artifact.if_published(|copy| copy.set_repairs_in_place(in_place));
     }
 
-    /// Moves something that is in the store's way into quarantine, and returns its new path. Blocking.
+    /// Moves an entry that blocks one of the store's paths into quarantine, and returns its new path. Blocking.
     pub(crate) fn quarantine(&self, path: &std::path::Path) -> std::io::Result<std::path::PathBuf> {
         let to = self
             .inner
@@ -265,7 +265,7 @@ impl Store {
         let mut removed = false;
         for path in recover::list(&self.inner.plumbing.own.join(QUARANTINE)).unwrap_or_default() {
             match remove::tree(&path) {
-                // Another user's files stay, and must not count as progress again and again.
+                // Another user's files cannot be removed. Counting them as removed would report progress on every call.
                 Ok(()) if path.symlink_metadata().is_ok() => {}
                 Ok(()) => {
                     tracing::info!(path = %path.display(), "removed quarantined files to free space");
@@ -286,7 +286,8 @@ mod tests {
 
     #[test]
     fn reserved_space_and_min_free_are_not_available() {
-        // Free, booked and --min-free; then available, the deficit, and the shortage for 30 more bytes.
+        // Each case has the free, booked and `--min-free` bytes. The expected values are the available bytes, and the
+        // shortage for 0 and for 30 more bytes.
         for (free, booked, min_free, expected) in [
             (100, 20, 0, (80, 0, 0)),
             (10, 20, 0, (0, 0, 0)),

@@ -78,7 +78,7 @@ impl State {
         &self.held
     }
 
-    /// Parallel to the manifest's files.
+    /// The versions of each file, in manifest order.
     pub(super) fn files(&self) -> &[FileVersions] {
         &self.files
     }
@@ -118,7 +118,7 @@ impl State {
         self.recount(version.index, block);
     }
 
-    /// Returns the earlier version, which must be dropped after the state lock is released.
+    /// Replaces a file's version. Returns the previous one, which must be dropped after the state lock is released.
     #[must_use]
     pub(super) fn swap_version(
         &mut self,
@@ -182,8 +182,8 @@ impl State {
         std::mem::take(&mut self.reported)
     }
 
-    /// Returns the written bytes that will now never be journaled, and the versions, which must be dropped after the state
-    /// lock is released.
+    /// Closes the copy. Returns the number of written bytes that will now never be journaled, and the file versions,
+    /// which must be dropped after the state lock is released.
     pub(super) fn close(&mut self, why: String) -> (u64, Vec<FileVersions>) {
         let unjournaled_bytes = self.phase.close(why);
         (

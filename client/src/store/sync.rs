@@ -13,7 +13,7 @@ use std::{
     thread,
 };
 
-/// Concurrent syncs. The filesystem merges them into few journal commits and cache flushes.
+/// The number of concurrent syncs. The filesystem merges them into few journal commits and cache flushes.
 const SYNC_THREADS: usize = 32;
 /// Above this many files, one `syncfs` is cheaper, even though it also waits for other programs' writes.
 const SYNCFS_FILES: usize = 256;
@@ -40,7 +40,8 @@ impl LocalCopy {
         }
         let sync_all = |files: &[Arc<Version>]| {
             files.iter().try_for_each(|version| {
-                // The descriptor that wrote the data is the surest to see a write-back error.
+                // Prefer the cached descriptor, because the one that wrote the data reports write-back errors most
+                // reliably.
                 let open = || self.dir.open_version(version, false).map(Into::into);
                 let file = self
                     .plumbing
@@ -71,7 +72,7 @@ impl LocalCopy {
         })
     }
 
-    /// On FUSE and network filesystems, `syncfs` may return before the data is durable.
+    /// Whether `syncfs` is reliable here. On FUSE and network filesystems, it may return before the data is durable.
     fn can_syncfs(&self) -> bool {
         let local = [
             libc::EXT4_SUPER_MAGIC,

@@ -36,7 +36,7 @@ fn open_below(dir: &File, path: &str, flags: OFlags, mode: Mode) -> Result<File,
     let flags = flags | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
     match rustix::fs::openat2(dir, path, flags, mode, resolve) {
-        // Old kernels, and containers whose filter does not know the call.
+        // Fall back for old kernels, and for containers whose seccomp filter rejects `openat2`.
         Err(Errno::NOSYS | Errno::PERM) => Ok(rustix::fs::openat(dir, path, flags, mode)?.into()),
         // The file was moved out of `dir` during the lookup.
         Err(Errno::XDEV) => Err(Errno::NOENT),
@@ -72,7 +72,8 @@ pub(super) fn open_or_create_dir(parent: &File, name: &str) -> io::Result<File> 
     Ok(open_below(parent, name, DIR_FLAGS, Mode::empty())?)
 }
 
-/// The file may be read-only, after a commit that was cut short or for a repair in place. It stays so.
+/// Opens a file for writing even if it is read-only, as after an interrupted commit or for a repair in place. The file
+/// keeps its mode.
 fn open_for_writing(dir: &File, path: &str, flags: OFlags, mode: Mode) -> io::Result<File> {
     let open = || open_below(dir, path, flags | OFlags::RDWR, mode);
     match open() {
@@ -125,7 +126,7 @@ pub(crate) fn create<'a>(dir: &File, manifest: &'a Manifest) -> Result<BTreeSet<
     Ok(unallocated)
 }
 
-/// Returns whether the file is sparse.
+/// Creates or opens a file, and extends it to `size` bytes. Returns whether the file is sparse.
 fn create_at_size(dir: &File, path: &str, size: u64, sparse: bool) -> io::Result<bool> {
     let file = match create_new(dir, path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => match metadata(dir, path)? {
@@ -166,7 +167,7 @@ pub(super) fn allocate(dir: &File, path: &str, size: u64) -> io::Result<File> {
     reserve(&file, size, false).map(|_| file)
 }
 
-/// Returns whether the file stays sparse.
+/// Sets the file's size, and preallocates it unless `sparse` is set. Returns whether the file stays sparse.
 fn reserve(file: &File, size: u64, sparse: bool) -> io::Result<bool> {
     let meta = file.metadata()?;
     let resize = |is_sparse| match meta.len() == size {
@@ -186,7 +187,7 @@ fn reserve(file: &File, size: u64, sparse: bool) -> io::Result<bool> {
     match allocated {
         // ZFS reports success and reserves nothing.
         Ok(()) if file.metadata()?.blocks() * STAT_BLOCK_BYTES < size => resize(true),
-        // It extends the file, but does not shorten it.
+        // `fallocate` has extended the file. It never shortens one, which the next arm does.
         Ok(()) if meta.len() < size => Ok(false),
         Ok(()) => resize(false),
         // The file stays sparse, and only the store's accounting reserves its space.

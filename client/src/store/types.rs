@@ -31,12 +31,12 @@ pub struct StoreConfig {
     pub min_free: MinFree,
     /// When writes bypass the page cache.
     pub direct_io: DirectIo,
-    /// The number of threads that reread published blocks, if not that of the node's limits.
+    /// The number of threads that reread published blocks. `None` takes it from the node's limits.
     pub checkers: Option<usize>,
 }
 
 impl StoreConfig {
-    /// The defaults, at `root`.
+    /// The default configuration for a store at `root`.
     pub fn new(root: impl Into<PathBuf>) -> Self {
         Self {
             root: root.into(),
@@ -62,12 +62,12 @@ pub struct SpacePolicy {
     pub evict: bool,
 }
 
-/// A fencing token. Orders the attempts on one artifact by recovery epoch, then by attempt number.
+/// A fencing token. Orders the attempts on one model version by recovery epoch, then by attempt number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Fence {
     /// Raised by a restore or a forced new cluster.
     pub recovery_epoch: u64,
-    /// The attempt number, which increases per artifact.
+    /// The attempt number, which increases per model version.
     pub attempt: u64,
 }
 
@@ -110,7 +110,7 @@ pub struct NewCopy {
     pub algorithm: Algorithm,
 }
 
-/// The state of an artifact on this node.
+/// The state of a model version's copy on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CopyState {
     /// In staging, some blocks verified.
@@ -131,7 +131,7 @@ pub struct Holding {
     pub model: ModelRef,
     /// The generation passed to the latest `Store::begin_staging`.
     pub generation: u64,
-    /// [`Manifest::digest`].
+    /// The result of [`Manifest::digest`].
     pub manifest_digest: Digest,
     /// Whether the copy is partial, whole or staged.
     pub state: CopyState,
@@ -141,21 +141,21 @@ pub struct Holding {
     pub verified_blocks: u32,
     /// The seal computed from the local digest list, if the copy is whole or staged.
     pub seal: Option<Seal>,
-    /// The highest fencing token accepted for this artifact.
+    /// The highest fencing token accepted for this model version.
     pub fence: Fence,
     /// Whether blocks journaled before a restart are still being rehashed, so that the counts here may be too low.
     pub rehashing: bool,
 }
 
-/// Where an object's bytes are in its artifact.
+/// Where an object's bytes are in its copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ObjectRange {
     /// Index of the file.
     pub file: usize,
     /// The object's byte range within the file.
     pub range: Range<u64>,
-    /// The blocks that overlap it.
+    /// The blocks that overlap the object.
     pub blocks: Range<u32>,
-    /// Whether all of them are verified.
+    /// Whether all of those blocks are verified.
     pub held: bool,
 }

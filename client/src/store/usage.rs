@@ -16,23 +16,23 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-/// How long a probe waits for the lock that the previous one handed out, and how often it retries.
+/// How long a probe waits for the directory lock that the previous probe returned, and how often it retries.
 const OWN_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 const OWN_LOCK_POLL: Duration = Duration::from_millis(5);
 /// Linux's `fcntl` command that chooses the signal for a broken lease. The libc crate lacks it for glibc.
 const F_SETSIG: libc::c_int = 10;
-/// A sample holds up the node's own reads of a copy only while it probes this many files.
+/// The number of files that are probed in one batch. The node's own reads of the copy wait during a batch.
 const FILES_PER_PROBE: usize = 256;
 
 /// Which files a sample of a copy's use looks at.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Sampled {
     AllFiles,
-    /// At most [`FILES_PER_PROBE`], so that an idle node's work does not grow with its files.
+    /// The largest files, at most [`FILES_PER_PROBE`], so that an idle node's work does not grow with its file count.
     LargestFiles,
 }
 
-/// Why a probe did not find a copy unused.
+/// Why a probe could not confirm that a copy is unused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Busy {
     InUse,
@@ -47,7 +47,7 @@ pub(super) struct Probe {
 }
 
 impl Store {
-    /// Keeps new [leases](Leases) off the model, or says why it cannot be removed now. Blocking.
+    /// Blocks new [leases](Leases) on the model, or returns the reason why it cannot be removed now. Blocking.
     pub(crate) fn exclude_leases(&self, model: &ModelRef) -> Result<Exclusion, String> {
         let (leases, path) = (Leases::of(self.root()), naming::final_path(model));
         let exclusion = leases
@@ -80,7 +80,7 @@ impl LocalCopy {
         self.tolerate_damage(version.index, result)
     }
 
-    /// Names a directory of links to this copy's files. Locking that directory leases the copy.
+    /// Sets the directory of links to this copy's files. A lock on that directory also counts as a lease on the copy.
     pub(crate) fn set_commit_dir(&self, path: PathBuf) {
         self.if_published(|copy| copy.commit_dir = Some(path));
     }
@@ -142,12 +142,12 @@ impl LocalCopy {
 
     pub(super) fn set_usage(&self, in_use: Option<bool>, last_use: Option<SystemTime>, is_linked: bool) {
         let since_epoch = last_use.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
-        // An earlier sample may have looked at more files.
+        // Never go back in time, because an earlier sample may have examined more files.
         let known_ms = self.usage().map_or(0, |usage| usage.last_use_ms);
         let last_use_ms = known_ms.max(since_epoch.unwrap_or_default().as_millis() as u64);
         let usage = Some(pb::Usage {
             in_use,
-            // A copy that stays in use causes no further reports.
+            // Report no time while the copy is in use, so that continued use causes no further reports.
             last_use_ms: if in_use == Some(true) { 0 } else { last_use_ms },
             is_linked,
         });
@@ -176,7 +176,7 @@ impl LocalCopy {
         Some(dir)
     }
 
-    /// The caller holds the probe lock.
+    /// Fails if a process has one of these files open. The caller holds the probe lock.
     fn probe_files<'a>(&self, files: impl IntoIterator<Item = &'a ManifestFile>) -> Result<(), Busy> {
         self.plumbing.descriptors.close_artifact(self.id);
         files
@@ -193,8 +193,8 @@ impl LocalCopy {
 /// sees other users and containers. The lease ends when `file` is closed.
 fn check_closed(file: &File) -> Result<(), Busy> {
     let fd = file.as_raw_fd();
-    // SAFETY: the descriptor is open and both commands take an integer. An open during the lease signals this
-    // process: SIGURG is ignored by default, whereas SIGIO would terminate it.
+    // SAFETY: `fd` belongs to the borrowed `file`, so it stays open, and both commands take an integer, not a pointer.
+    // An open during the lease signals this process: SIGURG is ignored by default, whereas SIGIO would terminate it.
     let is_leased = unsafe {
         libc::fcntl(fd, F_SETSIG, libc::SIGURG) == 0 && libc::fcntl(fd, libc::F_SETLEASE, libc::F_WRLCK) == 0
     };

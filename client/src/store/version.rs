@@ -1,8 +1,8 @@
 //! One inode of one of a model's files, and what is known about its bytes.
 //!
-//! Evidence belongs to a [`Version`], never to a path or a block number. A file that is replaced gets a new version
-//! with no verified block, and whoever still holds the old one cannot affect the new one. A version's descriptors close
-//! when its last holder drops it.
+//! Verification results belong to a [`Version`], never to a path or a block number. A file that is replaced gets a new
+//! version with no verified block, and a thread that still holds the old version cannot affect the new one. A version's
+//! descriptors close when its last holder drops it.
 
 use super::{
     descriptors::Descriptors,
@@ -21,7 +21,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-/// The most by which a filesystem rounds its times.
+/// The coarsest timestamp resolution of any filesystem.
 const COARSE_TICK: Duration = Duration::from_secs(2);
 
 /// The metadata of a regular file.
@@ -29,7 +29,7 @@ const COARSE_TICK: Duration = Duration::from_secs(2);
 pub(super) struct Stamp {
     pub(super) identity: FolderIdentity,
     pub(super) size_bytes: u64,
-    /// Since the epoch.
+    /// The modification time, in nanoseconds since the Unix epoch.
     pub(super) mtime_ns: i64,
     ctime: (i64, i64),
     pub(super) links: u64,
@@ -51,7 +51,8 @@ impl Stamp {
         Self::of(&file.metadata()?).ok_or_else(|| io::Error::other("it is not a regular file"))
     }
 
-    /// Whether the file is as it was. A hard link that comes or goes, as in the hub cache, also sets the change time.
+    /// Whether the file is unchanged since `known`. A new change time is accepted if the link count changed too,
+    /// because adding or removing a hard link, as the hub cache does, also sets it.
     pub(super) fn follows(self, known: Self) -> bool {
         self.is_renamed(known) && (self.ctime == known.ctime || self.links != known.links)
     }
@@ -62,13 +63,13 @@ impl Stamp {
         (since_epoch.subsec_nanos() == 0 && self.ctime.1 == 0).then(|| UNIX_EPOCH + since_epoch)
     }
 
-    /// Whether a write at `now` could leave the stamp as it is.
+    /// Whether a write at `now` could leave the stamp unchanged, because the filesystem's timestamps are coarse.
     fn is_racy(self, now: SystemTime) -> bool {
         self.coarse_mtime()
             .is_some_and(|mtime| (mtime..mtime + COARSE_TICK).contains(&now))
     }
 
-    /// Whether it differs from `known` in no more than a rename or `chmod` would change.
+    /// Whether this stamp differs from `known` only in what a rename or `chmod` would change.
     pub(super) fn is_renamed(self, known: Self) -> bool {
         (self.identity, self.size_bytes, self.mtime_ns) == (known.identity, known.size_bytes, known.mtime_ns)
     }
@@ -77,36 +78,38 @@ impl Stamp {
 #[derive(Debug)]
 pub(super) struct Version {
     pub(super) id: u64,
-    /// Of the file in the manifest.
+    /// The file's index in the manifest.
     pub(super) index: usize,
     pub(super) identity: FolderIdentity,
-    /// It was staged for a final directory that already exists, and is moved in by itself.
+    /// Whether the file was staged for a final directory that already exists, and so is renamed into it individually.
     pub(super) is_merged: bool,
     pub(super) blocks: Range<u32>,
     /// For [`PublishedFile`](super::PublishedFile): the CRC of each piece that has been verified, or else 0.
     pub(super) crcs: OnceLock<Box<[AtomicU32]>>,
-    /// Changes only under the artifact's state lock. A leaf lock.
+    /// The verified blocks. Changes only under the copy's state lock. A leaf lock.
     verified: Mutex<Bits>,
-    /// Held across one `fstat`, so never taken under the state lock.
+    /// The last known metadata. This lock is held across an `fstat`, so it is never taken under the state lock.
     watch: Mutex<Watch>,
-    /// Shared by direct writes, and exclusive to a buffered one. Taken before `watch`.
+    /// The watch for other writers. Direct writes take this lock shared, and buffered writes exclusively. Taken before
+    /// `watch`.
     writing: RwLock<Option<WriteWatch>>,
     descriptors: Arc<Descriptors>,
 }
 
 #[derive(Debug)]
 struct Watch {
-    /// After this node's last write or look.
+    /// The file's metadata after this node last wrote or examined it.
     stamp: Stamp,
     /// The stamp was taken while a write could still go unnoticed.
     is_racy: bool,
     writers: u32,
-    /// Of a file in staging: its verified blocks must be read again before it is published.
+    /// For a file in staging: whether its verified blocks must be read again before it is published.
     is_doubted: bool,
 }
 
 impl Watch {
-    /// Returns whether the file may have changed. After a racy stamp it may, as soon as the times can tell again.
+    /// Stores a new stamp, and returns whether the file may have changed. A racy stamp may have hidden a write, so the
+    /// first stamp after it that is not racy also counts as a change.
     fn restamp(&mut self, stamp: Stamp, now: SystemTime) -> bool {
         let (known, was_racy) = (self.stamp, self.is_racy);
         (self.stamp, self.is_racy) = (stamp, stamp.is_racy(now));
@@ -152,7 +155,7 @@ impl Version {
         self.verified.lock().ones() as usize == self.blocks.len()
     }
 
-    /// Only for [`State::set_verified`](super::state::State::set_verified).
+    /// Marks a block as verified or not. Only [`State::set_verified`](super::state::State::set_verified) may call this.
     pub(super) fn set(&self, block: u32, is_verified: bool) {
         self.verified
             .lock()
@@ -173,8 +176,8 @@ impl Version {
         self.watch.lock().restamp(stamp, SystemTime::now())
     }
 
-    /// Where times are coarse, sets the modification time back by a tick, so that any later write shows. Such times
-    /// cannot tell whose the earlier writes were either, so the version is doubted.
+    /// If the filesystem's timestamps are coarse, sets the modification time back by one tick, so that any later write
+    /// changes it. Such timestamps cannot reveal earlier outside writes either, so the version is marked for a reread.
     pub(super) fn backdate(&self, file: &File) -> io::Result<()> {
         let Some(mtime) = self.stamp().coarse_mtime() else {
             return Ok(());
@@ -191,7 +194,8 @@ impl Version {
         self.watch.lock().is_doubted = is_doubted;
     }
 
-    /// Must precede the first write. Reading a single block again costs no more than watching it.
+    /// Starts watching for other writers. Call it before the first write. A single-block file is not watched, because
+    /// rereading it costs no more.
     pub(super) fn watch_writers(&self, file: &File, watches: &WriteWatches) {
         *self.writing.write() = (self.blocks.len() > 1).then(|| watches.start(file)).flatten();
     }
@@ -220,8 +224,9 @@ impl Version {
         (Stamp::of_open(&writer).ok()?.identity == self.identity).then_some(writer)
     }
 
-    /// Writes through the page cache, one call at a time: local file systems would let the other writers spin. It also
-    /// excludes direct writes, because the kernel cannot invalidate a page that becomes dirty during one.
+    /// Writes through the page cache, one call at a time, because concurrent writers would only spin on the file
+    /// system's inode lock. It also excludes direct writes, because the kernel cannot invalidate a page that becomes
+    /// dirty during one.
     pub(super) fn write(&self, file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
         let _exclusive = self.writing.write();
         self.change(file, || file.write_all_at(bytes, offset))
@@ -233,12 +238,14 @@ impl Version {
         self.change(file, || file.write_all_at(bytes, offset))
     }
 
-    /// Runs one of this node's own changes. A change by anyone else since the last one makes the version doubted.
+    /// Runs one of this node's own changes to the file. If another process has changed the file since the last one, the
+    /// version is marked for a reread.
     pub(super) fn change<T>(&self, file: &File, change: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         {
             let mut watch = self.watch.lock();
             let now = Stamp::of_open(file)?;
-            // While another write is under way, only the size tells.
+            // While another of our writes is running, the times change anyway, so only the size can reveal an outside
+            // change.
             watch.is_doubted |= match watch.writers {
                 0 => !now.follows(watch.stamp),
                 _ => now.size_bytes != watch.stamp.size_bytes,
@@ -291,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn only_changes_by_others_raise_doubt() {
+    fn only_outside_changes_mark_a_version_for_a_reread() {
         let file = tempfile::tempfile().unwrap();
         file.set_len(100).unwrap();
         let version = Version::new(

@@ -188,7 +188,7 @@ impl LocalCopy {
 
     /// Returns whether the block bypassed the page cache.
     fn write_file(&self, version: &Version, range: BlockRange, bytes: &[u8]) -> io::Result<bool> {
-        // Opened for direct writes too, because the sync uses it to see write-back errors.
+        // Open the buffered descriptor for direct writes too, because the sync uses it to see write-back errors.
         let file = self.descriptor(version, Access::Write)?;
         let is_large = range.len == self.blocks().block_size() && version.blocks.len() > 1;
         if is_large && self.is_direct() {
@@ -206,7 +206,7 @@ impl LocalCopy {
         }
         version.write(&file, bytes, range.offset)?;
         if is_large && !broken("flush::skip_sync") {
-            // Keeps the disk busy during and between syncs, which also report any error.
+            // Start write-back now, to keep the disk busy between syncs. The next sync reports any error.
             let _ = bulk::start_write_back(&file, range);
         }
         Ok(false)
@@ -290,7 +290,7 @@ impl LocalCopy {
     fn create_replacement(&self, index: usize) -> io::Result<(fs::File, bool)> {
         self.check_open().map_err(io::Error::other)?;
         let (entry, data) = (&self.layout.files()[index], self.layout.data_path());
-        // A file with other links is shared with something outside the model.
+        // Never overwrite a file with other hard links, because something outside the model shares it.
         let can_overwrite = self
             .stamp(index)
             .is_ok_and(|stamp| stamp.is_some_and(|stamp| stamp.links == 1));

@@ -1,7 +1,7 @@
-//! Notices other programs' writes to a file that this node is writing too. File times cannot tell whose a write was.
+//! Detects other programs' writes to a file that this node is writing too. Timestamps cannot show who wrote.
 //!
-//! inotify does not say that either, but it can ignore descriptors whose name has been unlinked. So the node writes
-//! through such a descriptor, and every event is someone else's. Whatever fails here only costs a reread.
+//! inotify does not name the writer either, but it can ignore descriptors whose name has been unlinked. So the node
+//! writes through such a descriptor, and every event comes from another program. Any failure here only costs a reread.
 
 use super::tree;
 use rustix::fs::{
@@ -16,7 +16,7 @@ use std::{
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// All of a user's programs share as few as 8,192 watches.
+/// The maximum number of inotify watches. All of a user's programs may share as few as 8,192.
 const MAX_WATCHES: usize = 2048;
 
 /// The inotify instance of one store.
@@ -26,7 +26,7 @@ pub(super) struct WriteWatches {
     slots: Arc<Semaphore>,
 }
 
-/// The kernel removes the watch at its first event, so there is no queue to keep up with.
+/// A one-shot watch on one file. The kernel removes it at its first event, so no event queue has to be read.
 #[derive(Debug)]
 pub(super) struct WriteWatch {
     inotify: Arc<OwnedFd>,
@@ -63,7 +63,7 @@ impl WriteWatches {
 }
 
 impl WriteWatch {
-    /// Returns whether nobody else has written to the file since the start.
+    /// Ends the watch, and returns whether no other program has written to the file since the watch started.
     pub(super) fn end(&mut self) -> bool {
         self.id.take().is_some_and(|id| {
             let was_there = inotify::remove_watch(&self.inotify, id).is_ok();
@@ -83,7 +83,7 @@ impl Drop for WriteWatch {
 /// Opens `file` for writes that its watch ignores. It briefly has the second name `name` in `dir`.
 pub(super) fn open_unwatched(file: &File, dir: &File, name: &str) -> io::Result<File> {
     let unlink = || rustix::fs::unlinkat(dir, name, AtFlags::empty());
-    // A crash may have left it.
+    // A crash may have left the second name behind.
     let _ = unlink();
     rustix::fs::linkat(CWD, path_of(file), dir, name, AtFlags::SYMLINK_FOLLOW)?;
     let opened = tree::open(dir, name, true);

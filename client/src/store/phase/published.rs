@@ -8,9 +8,9 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-/// Reported blocks per model. One confirmed report is enough to reread the whole copy.
+/// The maximum number of suspect blocks kept per model. One confirmed report already rereads the whole copy.
 pub(crate) const MAX_SUSPECTS: usize = 16;
-/// How often a record that could not be written is tried again.
+/// The interval between attempts to write a record after a failure.
 const RECORD_RETRY: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
@@ -20,7 +20,7 @@ pub(crate) struct Published {
     pub(crate) commit_dir: Option<PathBuf>,
     /// See `Holding.refused_pins`.
     pub(crate) refused_pins: BTreeSet<String>,
-    /// The latest sample of its use.
+    /// The latest sample of the copy's use.
     pub(crate) usage: Option<mooncake_proto::pb::session::Usage>,
     /// Set while the copy needs repair.
     damage: Option<Damage>,
@@ -39,9 +39,9 @@ pub(crate) struct Damage {
     pub(crate) id: u64,
     /// The files that are not verified.
     pub(crate) files: BTreeSet<usize>,
-    /// Of these, the ones that are known to be wrong.
+    /// The subset of `files` that is known to be wrong, rather than just unread.
     pub(crate) wrong: BTreeSet<usize>,
-    /// There is no space for replacement files.
+    /// Whether files are repaired in place, because there is no space for replacement files.
     pub(crate) repairs_in_place: bool,
 }
 
@@ -69,7 +69,8 @@ impl Finding {
 }
 
 impl Published {
-    /// For a copy that was found on disk. `reread_at` is its record's modification time, or `None` if the record is void.
+    /// The state of a copy that was found on disk. `reread_at` is its record's modification time, or `None` if the
+    /// record was voided by zeroing that time.
     pub(crate) fn recovered(is_foreign: bool, reread_at: Option<SystemTime>) -> Self {
         let record = RecordState {
             is_stale: reread_at.is_none(),
@@ -92,7 +93,8 @@ impl Published {
         self.damage.as_ref()
     }
 
-    /// Returns whether the file was verified until now, and whether this is the first finding that proves it wrong.
+    /// Adds a file to the damaged set. Returns whether the file was verified until now, and whether this is the first
+    /// finding that proves it wrong.
     pub(crate) fn add_damage(&mut self, index: usize, finding: Finding, reason: &str) -> (bool, bool) {
         let damage = self.damage.get_or_insert_with(|| Damage {
             reason: reason.into(),
@@ -107,7 +109,7 @@ impl Published {
         (damage.files.insert(index), is_newly_wrong)
     }
 
-    /// Returns whether that was the last damaged file.
+    /// Removes a file from the damaged set. Returns whether it was the last damaged file.
     pub(crate) fn remove_damage(&mut self, index: usize) -> bool {
         if let Some(damage) = &mut self.damage {
             damage.files.remove(&index);
@@ -147,7 +149,7 @@ impl Published {
         std::mem::take(&mut self.rotten)
     }
 
-    /// The checker has no read left. Returns what the stored record needs now.
+    /// Called when the checker has no reads left. Returns the update that the stored record needs now, if any.
     pub(crate) fn conclude_check(&mut self, now: Instant) -> Option<RecordUpdate> {
         self.is_foreign &= self.damage.is_some();
         let record = &mut self.record;
@@ -161,11 +163,11 @@ impl Published {
 
 pub(crate) enum RecordUpdate {
     Rewrite,
-    /// The record was voided, but its content proved right.
+    /// The record was voided, but its content proved correct, so only its modification time must be restored.
     RestoreTime,
 }
 
-/// How the stored record relates to what is known.
+/// Whether the stored record is up to date with the state in memory.
 #[derive(Debug, Default)]
 pub(crate) struct RecordState {
     is_stale: bool,
@@ -202,7 +204,7 @@ impl RecordState {
         self.failed_at.replace(now).is_none()
     }
 
-    /// A record that was written during a check must be written again after it.
+    /// Notes that the record was written. If a check is still running, it must be written again afterwards.
     pub(crate) fn mark_written(&mut self, is_checking: bool) {
         (self.is_stale, self.is_void, self.failed_at) = (is_checking, false, None);
     }

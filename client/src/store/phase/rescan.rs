@@ -15,14 +15,15 @@ type Blocks = BTreeMap<u32, Recorded>;
 pub(crate) struct Prefix {
     first: u32,
     unread: Blocks,
-    /// The journaled digests of all its blocks.
+    /// The journaled digests of all blocks of the prefix.
     pub(crate) digests: Vec<Digest>,
-    /// `None` once a block was not read intact.
+    /// The running checksum. `None` once a block was unreadable or corrupt.
     pub(crate) check: Option<FileCheck>,
 }
 
 impl Prefix {
-    /// Moves the blocks out of `journaled`. A complete file has no prefix, because it is usually verified already.
+    /// Moves the prefix of file `index` out of `journaled`. A complete file gets no prefix, because its checksum is
+    /// usually verified already.
     fn take(journaled: &mut Blocks, manifest: &Manifest, map: &BlockMap, index: usize) -> Option<Self> {
         let (file, blocks) = (&manifest.files[index], map.of_file(index));
         journaled.get(&blocks.start).filter(|recorded| recorded.own)?;
@@ -43,11 +44,12 @@ impl Prefix {
 /// The blocks that one thread reads next.
 pub(crate) struct Step {
     pub(crate) blocks: Vec<(u32, Recorded)>,
-    /// The prefix that they continue.
+    /// The prefix that these blocks belong to, if any.
     pub(crate) prefix: Option<Prefix>,
 }
 
-/// Any number of threads take steps from it. Whoever finishes the last one ends it.
+/// The work queue of a rescan. Any number of threads take steps from it, and the one that finishes the last step ends
+/// the rescan.
 #[derive(Debug, Default)]
 pub(crate) struct Rescan {
     /// All journaled blocks, in ascending order.
@@ -55,7 +57,8 @@ pub(crate) struct Rescan {
     /// The blocks that can be read in any order.
     waiting: Blocks,
     waiting_prefixes: Vec<Prefix>,
-    /// By first block. They outlast the rescan, until a download takes them.
+    /// The prefixes that were read completely, by first block. They are kept after the rescan, until a download takes
+    /// them.
     read_prefixes: BTreeMap<u32, Prefix>,
     running_steps: usize,
     damaged: Vec<u32>,
@@ -65,7 +68,7 @@ pub(crate) struct Rescan {
     ended_at: Option<Instant>,
 }
 
-/// A damaged journal can name a block that does not exist.
+/// The size of a block in bytes, or 0 if it does not exist, as a damaged journal can claim.
 fn size(map: &BlockMap, block: u32) -> u64 {
     map.locate(block).map_or(0, |range| range.len.into())
 }
@@ -105,12 +108,12 @@ impl Rescan {
         self.ended_at
     }
 
-    /// False while other threads have the last blocks, or the only prefixes.
+    /// Whether a step can be started. False while other threads are reading all remaining blocks and prefixes.
     pub(crate) fn has_step(&self) -> bool {
         !self.waiting.is_empty() || !self.waiting_prefixes.is_empty()
     }
 
-    /// Takes about `bytes` of blocks. Prefixes go first, because they take longest.
+    /// Takes about `bytes` bytes of blocks. Prefixes go first, because they are read sequentially and so take longest.
     pub(crate) fn start_step(&mut self, bytes: u64, map: &BlockMap) -> Option<Step> {
         self.has_step().then(|| {
             let (mut prefix, mut blocks, mut taken) = (self.waiting_prefixes.pop(), Vec::new(), 0);

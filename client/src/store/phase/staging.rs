@@ -1,14 +1,16 @@
-//! What a copy needs until it is first published.
+//! The state of a copy until it is first published.
 
 use super::Rescan;
 use crate::{bits::Bits, store::space::Unallocated};
 use std::time::{Duration, Instant};
 
-/// For how long a rescan's reads spare the next task its own. A running transfer can be idle for as long.
+/// How long after a rescan the next task may rely on it instead of reading the blocks again. A running transfer can be
+/// idle for as long.
 const RESCAN_VALID_FOR: Duration = Duration::from_secs(600);
-/// For how long a download keeps the disk's queue short after a reader had to wait.
+/// How long a download limits its concurrent writes after a reader had to wait for the disk.
 const YIELD_FOR: Duration = Duration::from_secs(3);
-/// Its concurrent writes meanwhile. Uploads read more blocks ahead, and so get most of the disk.
+/// The number of concurrent writes during that time. Uploads read more blocks ahead, and so get most of the disk's
+/// bandwidth.
 const YIELDING_WRITES: usize = 2;
 
 #[derive(Debug)]
@@ -18,11 +20,11 @@ pub(crate) struct Staging {
     pub(crate) is_direct: bool,
     /// Blocks that are verified but not yet journaled, with their lengths.
     unjournaled: Vec<(u32, u32)>,
-    /// `None` until the space is reserved.
+    /// The blocks of sparse files that have no disk space yet. `None` until the copy's space is reserved.
     unallocated: Option<Unallocated>,
     /// Blocks of earlier tasks that the commit must read from the disk.
     inherited: Bits,
-    /// When a reader last needed a block that was still on its way from the disk.
+    /// When a reader last had to wait for a block to be read from the disk.
     reader_waited_at: Option<Instant>,
 }
 
@@ -84,8 +86,8 @@ impl Staging {
         }
     }
 
-    /// A task takes over the `held` blocks. Each is read from the disk once for it: by the rescan if this is the first task
-    /// since a recent restart, and otherwise by the commit.
+    /// Called when a new task takes over the `held` blocks. Each is read from the disk once for that task: by the
+    /// rescan if it is the first task after a recent restart, and otherwise by the commit.
     pub(crate) fn resume(&mut self, held: &Bits, now: Instant) {
         let is_rescan_old = self
             .rescan
@@ -100,7 +102,7 @@ impl Staging {
         self.inherited.get(block)
     }
 
-    /// The current task has written the block, or read it from the disk.
+    /// Notes that the current task has written the block or read it from the disk, so it is no longer inherited.
     pub(crate) fn confirm(&mut self, block: u32) {
         if self.is_inherited(block) {
             self.inherited.clear(block);
@@ -125,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_first_task_after_a_recent_rescan_relies_on_it() {
+    fn blocks_are_inherited_unless_the_task_is_the_first_after_a_recent_rescan() {
         let (start, mut held) = (Instant::now(), Bits::new(2));
         held.set(0);
         for (is_first, idle, expected) in [

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// A new store in which only the directory of the returned model is left.
+/// Publishes a model and removes the store's records. Returns the reopened store, the manifest and the model's
+/// directory.
 fn without_records(root: &Path) -> (Store, Arc<Manifest>, PathBuf) {
     let store = open(root);
     let manifest = with_checksums("m", &store.begin(new(&usual())).unwrap());
@@ -45,7 +46,7 @@ fn matching_files_are_kept_and_missing_ones_are_added() {
 }
 
 #[test]
-fn a_file_that_differs_is_named_and_left_alone() {
+fn differing_file_is_named_in_the_error_and_not_modified() {
     let dir = tempfile::tempdir().unwrap();
     let (store, manifest, path) = without_records(dir.path());
     let file = path.join("a.bin");
@@ -82,7 +83,7 @@ fn a_directory_that_is_moved_away_during_the_transfer_is_not_published() {
 }
 
 #[test]
-fn an_adopted_directory_that_is_replaced_while_the_store_is_closed_is_left_alone() {
+fn adopted_directory_replaced_while_the_store_is_closed_is_not_modified() {
     let dir = tempfile::tempdir().unwrap();
     let (mut store, manifest, path) = without_records(dir.path());
     let (own, born) = (dir.path().join(OWN), |path: &Path| {
@@ -95,7 +96,7 @@ fn an_adopted_directory_that_is_replaced_while_the_store_is_closed_is_left_alone
     }
     publish(&store, &manifest);
     drop(store);
-    // As an earlier release leaves it.
+    // Earlier releases did not write this file.
     fs::remove_file(own.join("location")).unwrap();
     fs::rename(&path, dir.path().join("moved")).unwrap();
     fs::create_dir(&path).unwrap();

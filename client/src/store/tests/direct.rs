@@ -3,11 +3,11 @@
 use super::*;
 use crate::store::Reader;
 
-/// A file of eight blocks and a tail, and a file of one block.
+/// Starts staging a model with one file of eight blocks and a partial block, and one file of one block.
 fn begin(store: &Store) -> Arc<LocalCopy> {
     let files = [("large", 8 * u64::from(BLOCK) + 1000), ("small", BLOCK.into())];
     let artifact = store.begin(new(&manifest("m", &files))).unwrap();
-    // Where the temporary directory is a tmpfs, the store would not write directly.
+    // Force direct I/O, which the store would not use if the temporary directory is a tmpfs.
     artifact.if_staging(|staging| staging.is_direct = true);
     artifact
 }

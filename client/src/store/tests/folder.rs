@@ -1,9 +1,9 @@
-//! The folder itself: its lock, its space, and what is found in it at the next start.
+//! Tests of the store's directory: its lock, its free space, and recovery at the next start.
 
 use super::{super::journal::Recorded, *};
 
 #[test]
-fn one_process_per_folder() {
+fn store_directory_is_locked_while_the_store_or_a_copy_is_open() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let error = Store::open(StoreConfig::new(dir.path())).unwrap_err();
@@ -13,7 +13,7 @@ fn one_process_per_folder() {
             .contains(&format!("process {}", std::process::id())),
         "{error}"
     );
-    // A handle that outlives the store keeps the folder.
+    // A copy's handle that outlives the store keeps the directory locked.
     let artifact = store.begin(new(&usual())).unwrap();
     let id = store.store_id().to_owned();
     drop(store);
@@ -34,7 +34,7 @@ fn one_process_per_folder() {
 }
 
 #[test]
-fn a_store_notices_that_its_own_files_are_gone() {
+fn check_identity_fails_when_an_internal_file_is_removed() {
     for name in ["", "lock", "store", "staged", "staging", "quarantine", "trash"] {
         let dir = tempfile::tempdir().unwrap();
         let store = open(dir.path());
@@ -114,7 +114,7 @@ fn space_is_checked_before_the_transfer() {
             .is_none()
     );
 
-    // Begun: it is really taken.
+    // Once staging has begun, the space is allocated or reserved.
     let artifact = store.begin(new(&manifest("m", &[("f", 8 << 20)]))).unwrap();
     let taken =
         tree::allocated_bytes(artifact.dir.handle(), artifact.manifest()) + artifact.unallocated_bytes();
@@ -234,7 +234,7 @@ fn published_copy_that_is_removed_at_runtime_is_fetched_again() {
     store.remove_staging(third.model()).unwrap();
     drop((store, artifact, second, third));
 
-    // A copy that somebody puts back is taken after every byte was hashed; a wrong one is left alone.
+    // A directory that someone restores is accepted after a full rehash. A corrupt one is not modified.
     let store = open(dir.path());
     let artifact = store.begin(new(&usual())).unwrap();
     artifact.publish(&fill(&artifact)).unwrap();
@@ -328,7 +328,7 @@ fn unwanted_staging_expires() {
 }
 
 #[test]
-fn fences_are_kept_per_model() {
+fn fencing_tokens_are_kept_per_model_across_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let fence = |recovery_epoch, attempt| Fence {
@@ -359,8 +359,8 @@ fn model_with_only_empty_files_is_published() {
     assert_eq!(fs::metadata(path.join("b/c")).unwrap().len(), 0);
 }
 
-/// Runs `look` while this process has no descriptor left: the classic fault that says nothing about a copy.
-/// In a process of its own, because the limit is the process's.
+/// Runs `look` while this process can open no descriptors, a failure that says nothing about a copy. The limit applies
+/// to the whole process, so the test must run in its own.
 fn without_descriptors<T>(look: impl FnOnce() -> T) -> T {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let before = getrlimit(Resource::Nofile);
@@ -408,7 +408,7 @@ fn a_copy_that_cannot_be_examined_is_left_alone() {
     assert!(error.retryable(), "{error}");
     assert_eq!(store.begin(new(&usual())).unwrap().state(), staged);
 
-    // The same at start: neither offered nor moved, and there again once it can be examined.
+    // At startup too, the copy is neither offered nor moved, and it is loaded once it can be examined.
     let plumbing = store.inner.plumbing.clone();
     let record = artifact.layout.published_record_path();
     let looked = without_descriptors(|| recover::staged(&plumbing, record, None).map(|a| a.is_some()));
@@ -421,7 +421,7 @@ fn a_copy_that_cannot_be_examined_is_left_alone() {
 }
 
 #[test]
-fn stray_files_do_not_stop_the_store() {
+fn stray_files_do_not_prevent_opening_the_store() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     fill(&store.begin(new(&usual())).unwrap());
@@ -460,7 +460,7 @@ fn symbolic_links_are_not_followed() {
 }
 
 #[test]
-fn resuming_checks_the_final_path() {
+fn resume_fails_while_an_unrelated_directory_is_at_the_final_path() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     store.begin(new(&usual())).unwrap();
@@ -491,9 +491,9 @@ fn concurrent_callers_compute_the_root_once() {
     assert_eq!(artifact.roots_computed.load(Ordering::Relaxed), 1);
 }
 
-/// Where space is only booked, what a rescan finds written is not booked any more.
+/// For sparse files, a block that the rescan finds written no longer counts as reserved space.
 #[test]
-fn rescanned_blocks_are_not_booked_twice() {
+fn rescanned_block_no_longer_counts_as_unallocated() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let artifact = store.begin(new(&usual())).unwrap();
@@ -502,7 +502,7 @@ fn rescanned_blocks_are_not_booked_twice() {
     drop((store, artifact));
     let store = open(dir.path());
     let artifact = store.find(&usual().model).unwrap();
-    artifact.rescan(&|| false); // the one in the background is done
+    artifact.rescan(&|| false); // Wait for the background rescan to end.
     artifact.forget(&[1]).unwrap();
     let len = u64::from(BLOCK);
     let data = bytes(&artifact, 1, 0);
@@ -518,7 +518,7 @@ fn rescanned_blocks_are_not_booked_twice() {
 }
 
 #[test]
-fn resumed_sparse_file_is_booked_beside_a_complete_one() {
+fn resume_reserves_space_for_a_sparse_file_but_not_for_a_complete_one() {
     let (dir, len) = (tempfile::tempdir().unwrap(), u64::from(BLOCK));
     let (store, files) = (open(dir.path()), manifest("org/m", &[("a", len), ("b", len)]));
     let artifact = store.begin(new(&files)).unwrap();

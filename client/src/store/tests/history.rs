@@ -1,4 +1,4 @@
-//! Any history of operations and restarts, against a map.
+//! Compares random sequences of operations and restarts with a reference map.
 
 use super::*;
 use proptest::prelude::*;
@@ -9,7 +9,7 @@ enum Op {
     WriteWrong(u32),
     Forget(Vec<u32>),
     Flush,
-    /// Restart; these blocks' bytes get a flipped bit meanwhile.
+    /// Restarts the store, and flips a bit in each of these blocks while it is closed.
     Restart(Vec<u32>),
     PublishWrong,
     Publish,
@@ -29,7 +29,7 @@ fn op() -> impl Strategy<Value = Op> {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
-    /// Any history, against a map from block to the variant of bytes that it holds.
+    /// The reference maps each held block to the variant of bytes that was written to it.
     #[test]
     fn random_operations_match_a_reference_map(ops in prop::collection::vec(op(), 1..60)) {
         let dir = tempfile::tempdir().unwrap();

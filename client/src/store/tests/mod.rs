@@ -25,7 +25,7 @@ use std::{
 
 const BLOCK: u32 = 256 << 10;
 
-/// Bytes that depend on the seed at every offset.
+/// Pseudorandom bytes, determined by `seed`.
 fn content(seed: u64, len: usize) -> Vec<u8> {
     mooncake_testing::data::noise(seed, len)
 }
@@ -167,7 +167,7 @@ fn flip(path: &Path, at: u64) {
 }
 
 #[test]
-fn from_the_first_block_to_the_published_folder() {
+fn copy_goes_from_partial_to_whole_to_published_as_blocks_are_written() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let mut changed = store.changed();
@@ -366,7 +366,7 @@ fn invalid_assignment_is_rejected_before_anything_is_written() {
 }
 
 #[test]
-fn resumes_and_refetches_only_what_was_damaged_while_down() {
+fn resume_keeps_all_blocks_except_one_damaged_while_the_store_was_closed() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let artifact = store.begin(new(&usual())).unwrap();
@@ -385,7 +385,7 @@ fn resumes_and_refetches_only_what_was_damaged_while_down() {
     have.sort();
     assert_eq!(have, [0, 3], "block 1 is damaged, block 2 and 4 were never there");
     assert!(artifact.read_block(1).is_err());
-    // The tombstone is durable: the next start does not even look at it.
+    // The block's loss is journaled, so the next start ignores it even though its bytes are correct again.
     drop((store, artifact));
     flip(&staging_file(dir.path(), &usual(), "a.bin"), u64::from(BLOCK) + 5);
     let store = open(dir.path());
@@ -403,7 +403,7 @@ fn recovered_blocks_are_offered_without_a_new_assignment() {
     drop(store);
     let store = open(dir.path());
     let artifact = store.find(&usual().model).unwrap();
-    artifact.rescan(&|| false); // waits for the one in the background
+    artifact.rescan(&|| false); // Wait for the background rescan to end.
     assert_eq!(artifact.state(), CopyState::Whole);
     assert_eq!(store.holdings()[0].seal, Some(seal));
     check_folder(&artifact.publish(&seal).unwrap(), &artifact);
@@ -440,7 +440,7 @@ fn another_manifest_or_layout_replaces_staging() {
         next.write_own_block(0, &bytes(&next, 0, 0)).unwrap();
         last = next;
     }
-    // The same again: the same handle.
+    // Beginning with the same layout again returns the same handle.
     let again = store
         .begin(NewCopy {
             algorithm: Algorithm::Sha256,
@@ -471,7 +471,7 @@ fn existing_entry_at_the_final_path_is_never_replaced() {
     let artifact = store.begin(new(&usual())).unwrap();
     let seal = fill(&artifact);
     let path = dir.path().join("local/org--m/r1/safetensors");
-    // Appears while the transfer runs: an empty folder, a file, a link to nowhere.
+    // The entry appears during the transfer: an empty directory, a file, or a dangling link.
     type Put = fn(&Path);
     let put: [(&str, Put); 3] = [
         ("folder", |p| fs::create_dir(p).unwrap()),
@@ -489,7 +489,7 @@ fn existing_entry_at_the_final_path_is_never_replaced() {
         fs::remove_file(&path).or_else(|_| fs::remove_dir(&path)).unwrap();
     }
     check_folder(&artifact.publish(&seal).unwrap(), &artifact);
-    // And before it begins.
+    // An entry that exists before the transfer begins is not replaced either.
     let foreign = dir.path().join("local/x/r1/safetensors");
     fs::create_dir_all(&foreign).unwrap();
     fs::write(foreign.join("notes.txt"), "mine").unwrap();
@@ -498,7 +498,7 @@ fn existing_entry_at_the_final_path_is_never_replaced() {
 }
 
 #[test]
-fn forgotten_blocks_stay_forgotten() {
+fn forgotten_blocks_can_be_rewritten_and_stay_forgotten_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let artifact = store.begin(new(&usual())).unwrap();
@@ -507,7 +507,7 @@ fn forgotten_blocks_stay_forgotten() {
     artifact.forget(&[2, 2, 0]).unwrap();
     assert!(!artifact.has(2) && artifact.digest(2).is_none());
     assert_eq!((artifact.have_count(), artifact.state()), (3, CopyState::Partial));
-    // Other bytes are welcome now.
+    // A forgotten block accepts different bytes.
     artifact.write_own_block(0, &bytes(&artifact, 0, 1)).unwrap();
     assert_eq!(artifact.added(5), [0]);
     drop((store, artifact));
@@ -518,9 +518,9 @@ fn forgotten_blocks_stay_forgotten() {
     assert_eq!(artifact.read_block(0).unwrap(), bytes(&artifact, 0, 1));
 }
 
-/// A publish keeps an artifact's journal for as long as it syncs all files.
+/// A commit can hold a copy's journal lock for a long time.
 #[test]
-fn locked_journal_does_not_delay_other_artifacts() {
+fn locked_journal_does_not_delay_other_copies() {
     let dir = tempfile::tempdir().unwrap();
     let config = StoreConfig {
         unjournaled_limit_bytes: 3 * u64::from(BLOCK),
@@ -545,7 +545,7 @@ fn locked_journal_does_not_delay_other_artifacts() {
     drop(journal);
     thread.join().unwrap();
     ended.expect("the budget comes back while the other journal is in use");
-    // What waited is not forgotten.
+    // The block whose flush had to wait for the lock is still journaled.
     drop((store, used, other));
     let store = open(dir.path());
     assert_eq!(
@@ -565,14 +565,14 @@ fn rehash_reports_progress_and_ends_once_with_any_number_of_threads() {
     fill(&first);
     first.flush().unwrap();
     flip(&staging_file(dir.path(), &usual(), "a.bin"), u64::from(BLOCK) + 5);
-    // No thread of the start knows of this one.
+    // Closing the handle makes `begin_staging` open a new one, which the background rescan does not know.
     first.close("for the test");
     let artifact = store.begin_staging(new(&usual()), &Reusable::default()).unwrap();
     assert_eq!((artifact.have_count(), artifact.rehashed()), (0, false));
     assert_eq!(artifact.rehash_step(1), Rehash::More);
     assert_eq!((artifact.have_count(), artifact.rehashed()), (1, false));
     assert!(artifact.verified_bytes() > 0, "it is seen to get on");
-    // One is stopped, others go on.
+    // After one rescan is stopped, other threads can finish it.
     artifact.rescan(&|| true);
     assert!(!artifact.rehashed());
     std::thread::scope(|scope| {
@@ -589,11 +589,11 @@ fn rehash_reports_progress_and_ends_once_with_any_number_of_threads() {
 }
 
 #[test]
-fn a_small_budget_delays_writers_but_never_stops_them() {
+fn small_unjournaled_limit_delays_writers_without_deadlock() {
     let dir = tempfile::tempdir().unwrap();
     let config = StoreConfig {
         unjournaled_limit_bytes: 2 * u64::from(BLOCK) - 1,
-        flush_interval: Duration::from_secs(3600), // only pressure makes it flush
+        flush_interval: Duration::from_secs(3600), // Only the limit triggers a flush.
         ..StoreConfig::new(dir.path())
     };
     let store = Store::open(config).unwrap();
@@ -601,14 +601,14 @@ fn a_small_budget_delays_writers_but_never_stops_them() {
     let artifact = store.begin(new(&big)).unwrap();
     std::thread::scope(|scope| {
         for _ in 0..4 {
-            // All threads write all blocks: endgame at its worst.
+            // All threads write all blocks, which is the worst case of duplicate writes.
             scope.spawn(|| fill_quietly(&artifact));
         }
     });
     let mut added = artifact.added(0);
     added.sort();
     assert_eq!(added, (0..40).collect::<Vec<_>>(), "each block once");
-    // At most the budget is not in the journal.
+    // At most one block, which is all that the limit allows, is not yet journaled.
     let journal = fs::read(artifact.layout.staging_path().join(JOURNAL)).unwrap();
     assert!(
         (journal.len() - 64) / 44 >= 39,

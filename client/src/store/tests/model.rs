@@ -1,4 +1,4 @@
-//! Seeded histories of the real store, with outside damage, compared with what is on the disk.
+//! Runs seeded random operations and outside damage on a real store, and compares the results with the disk.
 
 use super::*;
 use crate::store::{state::Place, version::Stamp};
@@ -23,9 +23,9 @@ enum Harm {
     /// Truncates the file and extends it again.
     Zero,
     Remove,
-    /// With a new file of zeros.
+    /// Replaces the file with a new one full of zeros.
     Replace,
-    /// With a new file that has the same bytes.
+    /// Replaces the file with a new one that has the same bytes.
     Copy,
 }
 
@@ -45,14 +45,14 @@ struct World {
     direct_io: DirectIo,
     root: tempfile::TempDir,
     manifest: Arc<Manifest>,
-    /// Of each file.
+    /// The correct content of each file.
     truth: Vec<Vec<u8>>,
     store: Option<Store>,
     /// The handle of the task that is running.
     task: Option<Arc<LocalCopy>>,
-    /// A download from the hub port, and its file.
+    /// An open reader, as the hub endpoint uses, and the index of its file.
     reader: Option<(PublishedFile, usize)>,
-    /// Published files with rot that the store has had no reason to look for.
+    /// Published files with silent corruption that the store has had no reason to look for.
     hidden: BTreeSet<usize>,
     /// Gives every edit its own modification time, however coarse the clock is.
     edits: AtomicU64,
@@ -98,7 +98,7 @@ impl World {
         }
     }
 
-    /// Without checker threads, so that the seed decides when blocks are checked.
+    /// Reopens the store without checker threads, so that only the random seed decides when blocks are checked.
     fn restart(&mut self) {
         (self.task, self.reader, self.store) = (None, None, None);
         self.store = Some(open_without_checkers(self.root.path(), self.direct_io));
@@ -131,7 +131,8 @@ impl World {
         }
     }
 
-    /// `meanwhile` happens to a staged file after the commit has copied or reread that many blocks.
+    /// Commits the running task. `meanwhile` is a block count, a file index and a harm: the harm is done to that staged
+    /// file after the commit has copied or reread that many blocks.
     fn commit(&mut self, meanwhile: Option<(u64, usize, Harm)>) -> Outcome {
         let Some((task, seal)) = self
             .task
@@ -160,7 +161,7 @@ impl World {
         Ok(())
     }
 
-    /// Returns whether there was such a file.
+    /// Damages a file. Returns whether the file existed.
     fn harm(&self, place: Place, index: usize, harm: Harm, offset: u64) -> bool {
         let path = self.path(place, index);
         let Ok(before) = path.metadata() else { return false };
@@ -192,7 +193,7 @@ impl World {
                 edited
             })
             .unwrap();
-        // Real rot leaves the change time alone as well.
+        // Real bit rot does not update the change time either, so hide that update from the store.
         let version = self
             .store()
             .find(&self.manifest.model)
@@ -277,7 +278,8 @@ impl World {
         Ok(is_staged)
     }
 
-    /// One attempt of a job, which fetches again what a commit has found wrong.
+    /// Runs one undisturbed attempt of a job. Its second round refetches the blocks that the first commit found
+    /// corrupt.
     fn heal(&mut self) -> Outcome {
         self.begin();
         for _ in 0..2 {

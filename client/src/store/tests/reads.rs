@@ -8,7 +8,7 @@ fn read(copy: &Arc<LocalCopy>) -> std::io::Result<Vec<u8>> {
     Ok(copy.open_published(0)?.read(start..start + 100)?.to_vec())
 }
 
-/// Only a node that has to hash the block notices rot in another piece of it.
+/// The node hashes the whole block only if its CRCs are unknown, and only then notices damage in another piece.
 #[test]
 fn first_read_detects_corruption_and_hashes_only_after_a_restart() {
     for restarts in [false, true] {
@@ -45,7 +45,7 @@ fn the_sealed_digest_overrules_an_outdated_crc() {
 }
 
 #[test]
-fn a_block_that_was_forgotten_and_written_again_is_read_as_written_last() {
+fn rewritten_block_is_verified_against_its_latest_content() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let copy = store.begin(new(&usual())).unwrap();

@@ -29,7 +29,7 @@ fn a_repaired_block_is_readable_while_its_file_is_replaced() {
 }
 
 #[test]
-fn a_reader_during_an_abandoned_repair_does_not_spoil_the_next() {
+fn read_during_an_abandoned_repair_does_not_corrupt_the_next_repair() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let artifact = publish(&store, &usual());
@@ -51,7 +51,7 @@ fn a_reader_during_an_abandoned_repair_does_not_spoil_the_next() {
 }
 
 #[test]
-fn a_restart_does_not_forget_a_reread_that_is_pending() {
+fn pending_reread_survives_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let start = || open_without_checkers(dir.path(), DirectIo::Auto);
     let store = start();
@@ -111,15 +111,15 @@ fn damage_in_a_copied_store_is_repaired() {
             }
         }
     }
-    // Also if the first start ends before its reread does.
+    // The repair must work even if the store is closed once before its reread ends.
     drop(open(&new));
     let artifact = publish(&open(&new), &usual());
     check_folder(artifact.final_path(), &artifact);
 }
 
 #[test]
-fn an_overwrite_during_the_nodes_own_write_is_not_published() {
-    // The first file is watched, and the second is too small for that.
+fn outside_write_concurrent_with_the_nodes_write_fails_the_commit() {
+    // The first file is watched for other writers, and the second is too small to be watched.
     for index in [0, 1] {
         let dir = tempfile::tempdir().unwrap();
         let store = open(dir.path());
@@ -143,7 +143,7 @@ fn an_overwrite_during_the_nodes_own_write_is_not_published() {
 }
 
 #[test]
-fn an_undisturbed_file_is_not_read_again() {
+fn commit_does_not_reread_a_file_that_nobody_else_wrote() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let artifact = store

@@ -1,4 +1,4 @@
-//! How often resumed blocks are read, and that this misses no change.
+//! Tests how often resumed blocks are reread, and that no change to them is missed.
 
 use super::*;
 use std::sync::atomic::AtomicU64;
@@ -109,7 +109,7 @@ fn commit_does_not_repeat_the_rescan_of_a_sparse_file() {
 }
 
 #[test]
-fn commit_does_not_repeat_the_read_of_a_checksum() {
+fn commit_does_not_reread_a_block_that_was_read_for_a_checksum() {
     let root = tempfile::tempdir().unwrap();
     let store = with_two_blocks(root.path());
     let (artifact, mut read) = (store.begin(new(&large())).unwrap(), Vec::new());

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn own_reads_are_not_a_use() {
+fn reads_by_the_node_itself_do_not_count_as_use() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let plain = publish(&store, &usual());
@@ -27,7 +27,7 @@ fn own_reads_are_not_a_use() {
     let copy = store.begin(new(&with_checksums("copy", &plain))).unwrap();
     reuse(&store, &copy);
     assert_eq!(copy.state(), CopyState::Whole);
-    // As for an upload, or a delta.
+    // Read as an upload or a delta does.
     let file = artifact.blocks().locate(0).unwrap().file;
     assert!(artifact.read_at(file, 0, &mut [0]));
     assert_eq!(artifact.last_use(), Some(long_ago));
@@ -62,7 +62,7 @@ fn concurrent_probes_and_rereads_do_not_disturb_each_other() {
 }
 
 #[test]
-fn a_deletion_ends_a_reread() {
+fn deleting_a_copy_aborts_its_reread() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let artifact = publish(&store, &usual());
