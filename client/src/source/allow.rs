@@ -20,12 +20,12 @@ use url::Url;
 #[derive(Clone, Debug, Default)]
 pub struct AllowList {
     prefixes: Prefixes,
-    /// Registries that are read without TLS.
+    /// The registries that are read without TLS.
     plain_http: Vec<String>,
     trust: Arc<Trust>,
     credentials: Arc<Credentials>,
     push_url: Option<String>,
-    /// Of the token that asked for the download.
+    /// The scope of the token that requested the download.
     scope: Option<Arc<Scope>>,
 }
 
@@ -37,7 +37,7 @@ impl Deref for AllowList {
 }
 
 impl AllowList {
-    /// Reads the flag's values: a folder (or `file://` URL of one) or a URL prefix. A folder need
+    /// Parses the values of `--allow-source`. Each is a directory, its `file://` URL, or a URL prefix. A directory need
     /// not exist yet.
     pub fn parse<S: AsRef<str>>(prefixes: &[S]) -> Result<Self, String> {
         Ok(Self {
@@ -65,7 +65,8 @@ impl AllowList {
         })
     }
 
-    /// For one download. The masters have compared its sources with the scope, but only as they are written.
+    /// Limits the list to one download's token scope. The masters have checked the sources against that scope, but
+    /// without following links or redirects.
     pub(crate) fn within(self, scope: Option<Arc<Scope>>) -> Self {
         Self { scope, ..self }
     }
@@ -95,7 +96,7 @@ impl AllowList {
         self.scope.as_ref().is_none_or(|scope| scope.has_model(model_id))
     }
 
-    /// Where callers upload to, if the list allows pushes: `--push-url`, or else `default`.
+    /// The URL that callers upload to: `--push-url`, or else `default`. `None` if the list does not allow pushes.
     pub(crate) fn push_url(&self, default: String) -> Option<String> {
         let is_allowed = Url::parse(PUSH_SOURCE).is_ok_and(|url| self.allows_url(&url));
         is_allowed.then(|| self.push_url.clone().unwrap_or(default))
@@ -131,7 +132,7 @@ impl AllowList {
         }
     }
 
-    /// The prefixes, as the private detail of [`AllowList::deny`].
+    /// Lists the allowed prefixes. This is the private detail of an [`AllowList::deny`] failure.
     pub(crate) fn summary(&self) -> String {
         if self.is_empty() {
             return String::new();
@@ -145,7 +146,7 @@ impl AllowList {
         )
     }
 
-    /// The refusal of `location`.
+    /// The failure for a `location` that is not on the list.
     pub(crate) fn deny(&self, file: &str, location: &Location) -> TaskFailure {
         let empty = if self.is_empty() {
             " (nothing is allowed now)"
@@ -186,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn folders_are_compared_by_component_and_after_links() {
+    fn directories_are_compared_by_component_after_resolving_links() {
         let tmp = tempfile::tempdir().unwrap();
         let root = tmp.path().canonicalize().unwrap();
         let (inside, sibling) = (root.join("models"), root.join("models-private"));

@@ -26,9 +26,9 @@ use std::{
 };
 use url::Url;
 
-/// Per request. Fewer than for a download, because a caller is waiting.
+/// The number of retries per listing request. Fewer than for a download, because a caller is waiting.
 const RETRIES: u32 = 3;
-/// A rate limit that lasts longer is reported immediately.
+/// The longest pause that a listing accepts from a rate limit. A longer one is reported immediately.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 /// Reads one source.
@@ -37,7 +37,8 @@ pub(super) trait Backend: Send + Sync {
     /// Lists the files that `filter` selects, with their versions.
     async fn list(&self, lister: &Lister<'_>, filter: Filter) -> Result<Tree, SourceFailure>;
 
-    /// Reads a few bytes of `file`, which this source names. Returns none if the server cannot skip to them.
+    /// Reads a short range of `file`, which belongs to this source. Returns no bytes if the server cannot seek to the
+    /// range.
     async fn read(
         &self,
         lister: &Lister<'_>,
@@ -45,19 +46,19 @@ pub(super) trait Backend: Send + Sync {
         range: Range<u64>,
     ) -> Result<Bytes, SourceFailure>;
 
-    /// Downloads the missing blocks of `file`, which this source names.
+    /// Downloads the missing blocks of `file`, which belongs to this source.
     async fn fetch(&self, context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), TaskFailure>;
 }
 
 /// Picks the implementation for a location.
 pub(super) type Open = fn(&Location) -> Result<Box<dyn Backend>, SourceFailure>;
 
-/// What a listing works with.
+/// The configuration and shared state of one listing.
 pub(super) struct Lister<'a> {
     /// The source, for error messages.
     pub(super) subject: SourceFile,
     open: Open,
-    /// The parts of the name that the caller chose.
+    /// The parts of the model's name that the caller specified.
     pub(super) given: ModelSpec,
     pub(super) allow: &'a AllowList,
     pub(super) config: SourceConfig,
@@ -66,7 +67,7 @@ pub(super) struct Lister<'a> {
     pub(super) connections: Connections,
     /// Requests that have succeeded so far.
     pub(super) successes: AtomicUsize,
-    /// Throttled requests since the last success that had no other beside them.
+    /// The number of requests since the last success that were throttled although no other request was running.
     pub(super) refusals: AtomicU32,
     /// Read nothing of the files, and judge them by their names and sizes.
     pub(super) names_only: bool,
@@ -117,14 +118,15 @@ impl<'a> Lister<'a> {
 pub(super) struct Tree {
     pub(super) provider: &'static str,
     pub(super) model_id: String,
-    /// The id of a commit or an artifact, and how many files it has. Without one, the entries give the revision.
+    /// The id of a commit or an OCI artifact, and its number of files. If `None`, the revision is derived from the
+    /// entries.
     pub(super) whole: Option<(String, usize)>,
     pub(super) entries: Vec<Entry>,
-    /// Without `whole`: identifies all of the source's files, including those that were not selected.
+    /// If `whole` is `None`: a digest of all of the source's files, including those that were not selected.
     pub(super) listing: Option<String>,
-    /// By path, what the entries' checksums do not say. Empty files need nothing.
+    /// The listed version metadata that the entries' checksums do not include, by path. Empty files need none.
     pub(super) listed: HashMap<String, Listed>,
-    /// Why nothing would show a change of some entry, if that is so.
+    /// If a change to some entry could not be detected, the reason why.
     pub(super) unversioned: Option<&'static str>,
     /// The node's setting that selects the server, if the source's URL does not.
     pub(super) endpoint: String,

@@ -1,7 +1,8 @@
 //! Adapts the number and length of the concurrent requests of one download or listing.
 //!
-//! Object stores cap each connection, so more connections help. On a saturated link they only delay each block,
-//! and with it the peers. So the limit is raised on trial, and kept only if throughput rises with it.
+//! Object stores cap the rate of each connection, so more connections help. On a saturated link they only delay each
+//! block, and with it the peers. So the limit is raised as a trial, and the new limit is kept only if throughput rises
+//! too.
 
 use super::{
     failure::RequestError,
@@ -22,16 +23,16 @@ const INITIAL: usize = OWN_CONNECTIONS + SHARED_CONNECTIONS;
 /// A throughput sample lasts until each connection could deliver [`SAMPLE_BYTES`], within these bounds.
 const SAMPLE_TIME: std::ops::Range<Duration> = Duration::from_millis(250)..Duration::from_secs(2);
 const SAMPLE_BYTES: u64 = 1 << 20;
-/// Most samples between two trials.
+/// The maximum number of samples between two trials.
 const MAX_HOLD: u32 = 64;
-/// Samples without a trial after the download has yielded.
+/// The number of samples without a trial after the download has yielded to a higher-ranked transfer.
 const YIELD_HOLD: u32 = 2;
 /// Throttled responses within this time count as one signal.
 const THROTTLE_INTERVAL: Duration = Duration::from_millis(500);
-/// The latest requests whose median rate counts as usual.
+/// The number of recent requests whose median rate counts as the usual rate.
 const RATE_SAMPLES: usize = 9;
-/// How long a request should take, because a higher rank waits for it to end. It also takes at least this many times the
-/// source's latency, for which the connection is idle.
+/// The target duration of a request, which is how long a higher-ranked transfer may have to wait for it. A request also
+/// lasts at least `REQUEST_LATENCIES` times the source's latency, during which the connection is idle.
 const REQUEST_TIME: Duration = Duration::from_secs(2);
 const REQUEST_LATENCIES: u32 = 20;
 
@@ -39,11 +40,11 @@ const REQUEST_LATENCIES: u32 = 20;
 #[derive(Clone, Debug)]
 pub(super) struct ConnectionSlots {
     pub(super) max: usize,
-    /// The files that one download writes concurrently. See [`Connections::line`].
+    /// The number of files that one download writes concurrently. See [`Connections::line`].
     streams: usize,
-    /// For requests that use the shared buffers.
+    /// The slots for requests that use the shared buffers.
     shared: Arc<Semaphore>,
-    /// For requests with a buffer of their own.
+    /// The slots for requests that have a buffer of their own.
     extra: Arc<Semaphore>,
 }
 
@@ -58,7 +59,7 @@ impl ConnectionSlots {
     }
 }
 
-/// Chooses the limit. Has no clock of its own.
+/// Chooses the connection limit from throughput samples. The caller passes in the time.
 #[derive(Debug)]
 struct Controller {
     limit: usize,
@@ -66,11 +67,11 @@ struct Controller {
     /// Start of the current sample.
     since: Instant,
     bytes: u64,
-    /// Whether the limit was reached during the sample. If not, the sample says nothing about it.
+    /// Whether the limit was reached during the sample. If not, the sample cannot show whether the limit is right.
     saturated: bool,
     /// The limit and throughput before the current trial.
     baseline: Option<(usize, f64)>,
-    /// Samples until the next trial, and that number after the next failed trial.
+    /// The number of samples until the next trial, and the value that it gets after the next failed trial.
     hold: u32,
     next_hold: u32,
     throttled_at: Option<Instant>,
@@ -182,18 +183,18 @@ pub(super) struct Connections {
     own: Arc<Semaphore>,
     /// Admits waiters in order, so that files arrive front to back.
     queue: tokio::sync::Mutex<()>,
-    /// See [`Self::line`].
+    /// The per-file request queues. See [`Self::line`].
     lines: Vec<Line>,
     next_line: AtomicUsize,
-    /// A leaf lock.
+    /// Chooses the connection limit. A leaf lock.
     controller: Mutex<Controller>,
     /// Slots in use. Also signals a change of the limit.
     active: watch::Sender<usize>,
-    /// In bytes per second, oldest first. A leaf lock.
+    /// The rates of recent requests in bytes per second, oldest first. A leaf lock.
     rates: Mutex<VecDeque<f64>>,
 }
 
-/// A file's requests hold this while they wait for a slot.
+/// A queue for the requests of one or more files. A request holds this lock while it waits for a slot.
 pub(super) type Line = tokio::sync::Mutex<()>;
 
 /// The right to have one request in progress.
@@ -212,8 +213,9 @@ impl ConnectionSlot {
         (result, had_others || active.has_changed().unwrap_or(false))
     }
 
-    /// Slots beyond the initial ones have one buffer each and take none from the shared pool, so that they cannot
-    /// starve other downloads. The buffer keeps this permit until it is written.
+    /// Returns the permit for a dedicated buffer, if this slot has one. Slots beyond the initial ones have one buffer
+    /// each and take none from the shared pool, so that they cannot starve other downloads. The buffer keeps the permit
+    /// until it is written.
     pub(super) fn buffer_permit(&self) -> Option<Arc<OwnedSemaphorePermit>> {
         self.is_extra.then(|| self.permit.clone())
     }
@@ -241,7 +243,7 @@ impl Connections {
         }
     }
 
-    /// Starts with the node's whole limit, for requests that wait for round trips instead of bandwidth.
+    /// Starts at the node's maximum limit. This suits requests that are bound by latency instead of bandwidth.
     pub(super) fn at_maximum(mut self) -> Self {
         self.controller.get_mut().limit = self.node.max;
         self
@@ -259,9 +261,11 @@ impl Connections {
         sorted.get(sorted.len() / 2).copied().unwrap_or_default()
     }
 
-    /// Assigns the next file to a line. Only the first request of each line waits for a slot, so the lines get slots in turn.
+    /// Assigns the next file to a request queue, round-robin. Only the first request of each queue waits for a slot, so
+    /// the queues get slots in rotation.
     ///
-    /// Buffered writes to one file use one core. With a single line, one shard would get all connections until it is done.
+    /// Buffered writes to one file use one core. With a single queue, one shard would get all connections until it is
+    /// done.
     pub(super) fn line(&self) -> &Line {
         &self.lines[self.next_line.fetch_add(1, Ordering::Relaxed) % self.lines.len()]
     }
@@ -300,7 +304,8 @@ impl Connections {
         controller.throttled_at.is_some() && active > controller.limit
     }
 
-    /// Ends any trial, because more connections would only take bandwidth from the higher rank.
+    /// Notes that the download has yielded to a higher-ranked transfer. This ends any trial, because more connections
+    /// would only take bandwidth from that transfer.
     pub(super) fn yielded(&self) {
         self.controller.lock().yielded();
     }
@@ -310,7 +315,7 @@ impl Connections {
         self.controller.lock().responded(latency);
     }
 
-    /// The most that the next request should ask for.
+    /// The maximum number of bytes that the next request should ask for.
     pub(super) fn request_bytes(&self) -> u64 {
         let active = *self.active.borrow();
         self.controller.lock().request_bytes(active)
@@ -330,7 +335,7 @@ impl Connections {
         }
     }
 
-    /// Raises the limit by one, after a request that waited only for a round trip has succeeded.
+    /// Raises the limit by one, after a latency-bound request has succeeded.
     pub(super) fn widen(&self) {
         self.controller.lock().widen(Instant::now());
     }
@@ -348,7 +353,8 @@ impl Connections {
 mod tests {
     use super::*;
 
-    /// The limit at every 10 ms of virtual time, with 2 MiB/s per connection on a link that `useful` of them fill.
+    /// Returns the limit after every 10 ms of virtual time. Each connection delivers 2 MiB/s, and `useful` connections
+    /// saturate the link.
     fn simulate(controller: &mut Controller, useful: usize, seconds: u32) -> Vec<usize> {
         let start = controller.since;
         let step = |tick| {
@@ -360,7 +366,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_large_node_spreads_its_connections_over_its_files() {
+    async fn slots_rotate_among_files_when_there_are_several_streams() {
         for (streams, expected) in [(1, [0; 6]), (3, [0, 1, 2, 0, 1, 2])] {
             let connections = Connections::new(&ConnectionSlots::new(INITIAL, streams));
             let busy = futures_util::future::join_all((0..INITIAL).map(|_| connections.take())).await;
@@ -379,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn a_download_that_yields_adds_no_connections() {
+    fn yielding_to_a_higher_rank_ends_the_trial_and_delays_the_next() {
         let start = Instant::now();
         let mut controller = Controller::new(128, start);
         let limits = [1, 2, 3, 4].map(|second| {
@@ -393,7 +399,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_throttling_makes_requests_give_up_their_slots() {
+    async fn exceeding_the_limit_counts_as_overload_only_after_throttling() {
         let connections = Connections::new(&ConnectionSlots::new(INITIAL, 1));
         let (_first, second) = (connections.take().await, connections.take().await);
         connections.controller.lock().retreat(1);
@@ -406,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_take_two_seconds_or_twenty_latencies() {
+    fn request_size_targets_two_seconds_or_twenty_times_the_latency() {
         let start = Instant::now();
         let mut controller = Controller::new(4, start);
         assert_eq!(controller.request_bytes(1), MIN_PART_BYTES);
@@ -422,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn grows_to_the_maximum_while_connections_help() {
+    fn limit_grows_to_the_maximum_while_throughput_rises() {
         for max in [1, 20, 128] {
             let limits = simulate(&mut Controller::new(max, Instant::now()), 1000, 20);
             assert!(limits[200..].iter().all(|&limit| limit == max), "{max}");
@@ -430,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn stays_low_on_a_saturated_link() {
+    fn limit_stays_low_on_a_saturated_link() {
         let limits = simulate(&mut Controller::new(128, Instant::now()), 4, 300);
         assert_eq!(limits.iter().max(), Some(&(2 * INITIAL)));
         assert!(limits.iter().filter(|&&limit| limit > INITIAL).count() < limits.len() / 10);
@@ -450,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn halves_once_per_burst_of_throttling_and_recovers() {
+    fn limit_halves_once_per_burst_of_throttling_and_recovers() {
         let mut controller = Controller::new(128, Instant::now());
         simulate(&mut controller, 1000, 3);
         for expected in [64, 32, 16, 8, 4, 2, 1, 1] {

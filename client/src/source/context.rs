@@ -57,7 +57,7 @@ pub(super) struct Record {
     pub(super) validator: Digest,
 }
 
-/// By the file's first block.
+/// The provenance records, by each file's first block.
 pub(super) type Records = BTreeMap<u32, Record>;
 
 pub(super) struct Context {
@@ -79,13 +79,14 @@ pub(super) struct Context {
     pub(super) provenance: Mutex<Records>,
     /// Held while the records are saved.
     pub(super) provenance_writer: Mutex<()>,
-    /// Validator changes that were left to the checksum to judge, by the file's first block. A leaf lock.
+    /// Changes of a file's ETag or time that were tolerated because its checksum will be verified, by the file's first
+    /// block. A leaf lock.
     pub(super) validator_changes: Mutex<HashMap<u32, String>>,
-    /// Created on first use.
+    /// The HTTP fetcher, created on first use.
     fetcher: OnceLock<Result<Fetcher, TaskFailure>>,
     /// Files whose blocks proved wrong and may not have been forgotten yet. A leaf lock.
     corrupt: Mutex<Vec<Range<u32>>>,
-    /// Tracks all work that may touch the artifact, which excludes calls to sources.
+    /// Tracks all work that may touch the copy, which excludes calls to sources.
     tracker: TaskTracker,
 }
 
@@ -133,7 +134,8 @@ impl Context {
         self.sealed || file.checksum.is_digest()
     }
 
-    /// The check of a file's checksum, if that is a digest. A seal overrides extra digests, which an earlier release ignored.
+    /// The verifier for a file's checksum, if that is a digest. Extra digests are not checked under an existing seal,
+    /// because an earlier release sealed models without checking them.
     pub(super) fn file_check(&self, checksum: &Checksum, size_bytes: u64) -> Option<FileCheck> {
         FileCheck::declared(checksum, size_bytes)
             .or_else(|| FileCheck::extra(checksum).filter(|_| !self.sealed))
@@ -307,7 +309,7 @@ impl Context {
         .await
     }
 
-    /// Waits until no work of this download touches the artifact, or until the drain timeout.
+    /// Waits until no work of this download touches the copy, or until the drain timeout.
     pub(super) async fn drain(&self) {
         self.sink.drain(&self.tracker, self.config.drain_timeout).await;
     }

@@ -41,14 +41,14 @@ pub(super) type Variables = BTreeMap<String, String>;
 /// The variables of one kind of source.
 struct Kind {
     scheme: Scheme,
-    /// Starts all of their names.
+    /// The prefix of all of the variables' names.
     prefix: &'static str,
-    /// One of these sets must be complete. Otherwise a library would fall back to the machine's own identity. The first
-    /// is the one that errors suggest.
+    /// The sets of variables that form a login. One must be complete, or a library would fall back to the machine's own
+    /// identity. Errors suggest the first.
     logins: &'static [&'static [&'static str]],
-    /// These select the server.
+    /// The variables that select the server.
     endpoint: &'static [&'static str],
-    /// These go with the endpoint.
+    /// The variables that are inherited together with the endpoint, such as the region.
     settings: &'static [&'static str],
     /// Whether the client reads a variable that is in none of these lists.
     is_known: fn(&str) -> bool,
@@ -153,7 +153,7 @@ impl Kind {
         KINDS.iter().find(|kind| Some(kind.scheme) == Scheme::of(source))
     }
 
-    /// Whether the variable is about this kind of source. Other tools name the endpoint of S3 without the prefix.
+    /// Whether the variable belongs to this kind of source. `S3_ENDPOINT` counts too, because other tools use it.
     fn is_meant(&self, name: &str) -> bool {
         name.starts_with(self.prefix)
             || (self.scheme == Scheme::Bucket(Cloud::Aws) && name.starts_with("S3_ENDPOINT"))
@@ -167,7 +167,8 @@ impl Kind {
             .filter(move |name| !is_login(name) && !(self.is_known)(name))
     }
 
-    /// Keeps this kind's variables. Without an endpoint of their own, they get that of the `environment`.
+    /// Validates this kind's variables and drops all others. If they name no endpoint, it is inherited from
+    /// `environment`.
     fn complete(
         &self,
         mut variables: Variables,
@@ -188,7 +189,8 @@ impl Kind {
             return Err(format!("it has no complete login. Set {}", others.join(", or ")));
         }
         if !self.endpoint.iter().any(is_set) {
-            // The login must not go to the environment's server by mistake.
+            // Reject an unsupported endpoint variable, or the login would be sent to the environment's server by
+            // mistake.
             if let Some(name) = self.unknown(&variables).find(|name| name.contains("ENDPOINT")) {
                 let remedy = self.endpoint.get(1).or(self.endpoint.first());
                 let remedy = remedy.map_or("Remove it".into(), |known| format!("Use {known}"));
@@ -248,12 +250,12 @@ impl Credentials {
         self.0.iter().filter(|file| file.read().is_err()).count()
     }
 
-    /// `None` if the environment applies.
+    /// The credential file that covers `source`, or `None` if the environment applies.
     pub(super) fn find(&self, source: &Url) -> Option<&Arc<CredentialFile>> {
         self.0.iter().find(|file| file.covers(source))
     }
 
-    /// The settings that select the object store behind `source`, which are the same for the same store. Blocking.
+    /// The endpoint settings for `source`, joined into one string that identifies its object store. Blocking.
     pub(super) fn endpoint(&self, source: &Url) -> Option<String> {
         let file = self.find(source).map(|file| file.read()).transpose().ok()?;
         let value = |name: &&str| match &file {
@@ -267,16 +269,16 @@ impl Credentials {
 
 /// The credentials of one prefix.
 pub(super) struct CredentialFile {
-    /// The prefix in one spelling, without a final slash.
+    /// The normalized prefix, without a final slash.
     name: String,
     prefix: Prefixes,
     kind: &'static Kind,
     path: PathBuf,
-    /// A leaf lock.
+    /// Whether the file was valid when it was last read. A leaf lock.
     validity: Mutex<Validity>,
 }
 
-/// What the readings of a file have found.
+/// Whether a credential file has been read successfully, and since when it has been broken.
 #[derive(Clone, Copy, PartialEq)]
 enum Validity {
     Never,
@@ -292,7 +294,7 @@ impl fmt::Debug for CredentialFile {
 
 impl CredentialFile {
     fn parse(value: &str) -> Result<Self, String> {
-        // Not echoed: it may be a secret that was put here by mistake.
+        // The error does not quote the value, which may be a secret that was put here by mistake.
         let form = || {
             format!(
                 "{FLAG}: write PREFIX=PATH, such as s3://team-a/=/etc/mooncake/team-a.env. The prefix starts with s3://, gs://, az://, hf://, http:// or https://, and has no password, query or wildcard. Registries use DOCKER_CONFIG"
@@ -316,7 +318,7 @@ impl CredentialFile {
         self.prefix.allows_url(source)
     }
 
-    /// Names this prefix in a refusal, whose advice is about the environment.
+    /// Adds this prefix to the message of a refusal, whose advice otherwise mentions only the environment.
     pub(super) fn explain(&self, mut error: RequestError) -> RequestError {
         if let RequestError::Final(SourceFailure { failure, .. }) = &mut error
             && failure.is_any(&[
@@ -331,7 +333,7 @@ impl CredentialFile {
         error
     }
 
-    /// Called after a failed reading.
+    /// Records a failed read. Returns whether the file was valid so recently that it is probably being rewritten.
     fn may_be_rewriting(&self) -> bool {
         let mut validity = self.validity.lock();
         if *validity == Validity::Valid {
@@ -340,7 +342,7 @@ impl CredentialFile {
         matches!(*validity, Validity::BrokenSince(since) if since.elapsed() < REWRITE_TIME)
     }
 
-    /// Blocking.
+    /// Reads and validates the credentials. Blocking.
     fn read(&self) -> Result<Arc<Variables>, String> {
         let variables = match self.path.is_dir() {
             true => read_directory(&self.path, self.kind),
@@ -368,7 +370,7 @@ impl CredentialFile {
         }
     }
 
-    /// Waits for other variables than the `refused` ones, and returns whether they came.
+    /// Waits up to `wait` for the variables to differ from the `refused` ones, and returns whether they did.
     pub(super) async fn is_renewed(
         self: &Arc<Self>,
         refused: &Variables,
@@ -399,7 +401,7 @@ impl CredentialFile {
     }
 }
 
-/// Whether `object_store` takes this value of a variable for true.
+/// Whether `object_store` interprets this value as true.
 pub(super) fn is_on(value: &str) -> bool {
     matches!(&*value.to_ascii_lowercase(), "1" | "true" | "on" | "yes" | "y")
 }
@@ -472,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_read_as_people_write_them() {
+    fn parser_accepts_shell_and_ini_syntax_and_hides_values_in_errors() {
         for text in [
             "AWS_KEY=a$b#c=\n",
             "# team a\r\nexport AWS_KEY='a$b#c='  # rotated weekly\r\n\r\n",

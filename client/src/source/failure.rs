@@ -50,7 +50,7 @@ pub(super) fn too_many_pages() -> SourceFailure {
     ))
 }
 
-/// `variables` are those of the environment that configure this scheme.
+/// The failure for a node that is not configured for `scheme`. `variables` names the environment variables to check.
 pub(super) fn misconfigured(scheme: &str, variables: &str, cause: impl Display) -> SourceFailure {
     let message = format!(
         "this node is not configured for {scheme}:// sources: {cause}. Check its {variables} environment variables"

@@ -19,16 +19,16 @@ pub(super) struct SourceFile {
     pub(super) blocks: Range<u32>,
     /// Whether some blocks were already held, from an earlier download or from peers.
     pub(super) carried_over: bool,
-    /// `None` unless a listing has recorded more than the checksum.
+    /// The listed time and weak ETag. `None` unless a listing has recorded more than the checksum.
     pub(super) listed: Option<Listed>,
     /// See [`mooncake_proto::listed::is_listed_object`].
     pub(super) is_listed_object: bool,
-    /// The file needs another request after its last byte. A gateway has files instead of objects, and keeps sending one
-    /// while it is overwritten.
+    /// Whether the file's version must be checked again after its last byte. A gateway to a filesystem keeps sending a
+    /// file while it is overwritten.
     pub(super) needs_last_request: bool,
     /// Identifies its content across model versions: see [`super::finished`].
     pub(super) identity: Option<Digest>,
-    /// An earlier download has read and checked all of it.
+    /// Whether an earlier download has read and verified the whole file.
     pub(super) is_finished: bool,
     /// This file's writes in progress.
     pub(super) writes: TaskTracker,
@@ -61,7 +61,7 @@ impl SourceFile {
         }
     }
 
-    /// An entry of a listing, whose version is not compared.
+    /// The file for an entry of a listing. Its version is not compared when it is read.
     pub(super) fn listed(entry: &Entry) -> Result<Self, TaskFailure> {
         Ok(Self {
             size_bytes: entry.size_bytes,
@@ -88,7 +88,8 @@ impl SourceFile {
     }
 
     pub(super) fn differs_from_listing(&self, how: impl Display) -> TaskFailure {
-        // Only the responses of a URL can come from several servers. A bucket or directory has been listed again.
+        // Only a web URL can be served by several mirrors. A change in a bucket or directory was confirmed by listing
+        // it again.
         let mirrors = match self.location.source() {
             Ok(Source::Web(_)) => {
                 "If mirrors behind this URL disagree on its ETag or time, name one of them, or send a manifest with \

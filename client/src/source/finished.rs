@@ -16,7 +16,7 @@ use mooncake_proto::{
 };
 use std::sync::Arc;
 
-/// Reading a smaller file again costs little more than remembering it.
+/// The smallest file that is remembered. Reading a smaller file again costs little more than remembering it.
 const MIN_BYTES: u64 = 1 << 20;
 
 /// The identity of each of the manifest's files. Blocking.
@@ -24,7 +24,8 @@ pub(crate) fn identities(manifest: &Manifest, sources: &Sources, allow: &AllowLi
     let bucket = bucket_location(manifest, sources, allow);
     let identity = |(file, source): (&ManifestFile, &String)| {
         (file.size_bytes >= MIN_BYTES).then_some(())?;
-        // Anything but a digest means something only in one place, and a bucket's URL does not show its endpoint.
+        // A checksum that is not a digest identifies content only at one location. For a bucket, that includes the
+        // endpoint, which its URL does not show.
         let place = match file.checksum.is_digest() {
             true => None,
             false if listed::is_listed_object(file, source) && bucket.is_none() => return None,
@@ -70,7 +71,8 @@ pub(super) async fn mark(context: &Context, file: &SourceFile) -> Result<(), Tas
     let Some((copy, identity)) = context.sink.copy().cloned().zip(file.identity) else {
         return Ok(());
     };
-    // Under a seal no versions are compared, and only a digest vouches for a block from a peer.
+    // A file without a digest is not marked if the download is under a seal, which skips version checks, or if a block
+    // came from a peer.
     let blocks = file.blocks.clone();
     if !file.checksum.is_digest() && (context.sealed || !copy.unproven(blocks.clone()).is_empty()) {
         return Ok(());

@@ -19,10 +19,12 @@ use mooncake_proto::failure::Code;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
-/// The most held blocks that a transfer waits for the digest to read back. Concurrent writes leave such gaps at a restart.
+/// The most held blocks that a transfer waits for the hasher to read back from staging. Concurrent writes leave such
+/// gaps after a restart.
 pub(super) const MAX_GAP_BLOCKS: u32 = 32;
 
-/// Hashes a block that is about to be written, after the held blocks before it. Does nothing if one of those is missing.
+/// Hashes a block that is about to be written, after hashing the held blocks before it. Does nothing if an earlier
+/// block is missing.
 pub(super) async fn absorb(
     context: &Context,
     file: &SourceFile,
@@ -53,7 +55,7 @@ pub(super) async fn absorb(
         .await
 }
 
-/// Discards the file's blocks during its transfer, and with them what its digest has covered.
+/// Discards the file's blocks during its transfer, and resets its running digest.
 pub(super) async fn restart(context: &Context, file: &SourceFile) -> Result<(), TaskFailure> {
     let mut prefix = file.digest.lock().await;
     if let Some((prefix, hasher)) = prefix
@@ -72,7 +74,8 @@ pub(super) struct Check {
 }
 
 impl Check {
-    /// Returns `None` if there is nothing to verify. Must precede the file's transfer, or its first blocks are read back.
+    /// Starts the verification, or returns `None` if there is nothing to verify. Call it before the file's transfer, or
+    /// its first blocks must be read back.
     pub(super) async fn start(
         context: &Context,
         artifact: &Arc<LocalCopy>,
@@ -82,7 +85,8 @@ impl Check {
         // A repair checks every block against its sealed digest.
         let is_repair = artifact.sealed_digest(next).is_some();
         let first = artifact.blocks().locate(next);
-        // 0.7.0 published files with the newer kinds of checksum unverified, so such a donor proves nothing.
+        // Release 0.7.0 published files with the newer kinds of checksum unverified, so a reused file of that kind must
+        // be hashed.
         let has_donor = first.is_some_and(|range| artifact.is_proven_by_donor(range.file));
         let is_proven = is_repair || (has_donor && !file.checksum.is_new_kind());
         let hasher = context
@@ -110,7 +114,8 @@ impl Check {
         fetched: &CancellationToken,
     ) -> Result<(), TaskFailure> {
         if file.blocks.len() == 1 {
-            // Nothing to overlap, and progress would wake this task for the blocks of every other file.
+            // A single block leaves nothing to hash during the transfer, and waiting on progress would wake this task
+            // for every other file's blocks.
             fetched.cancelled().await;
         }
         let mut progress = self.copy.progress();
@@ -203,7 +208,8 @@ fn mismatch(file: &SourceFile, difference: &str) -> TaskFailure {
         file.path, file.location
     );
     if file.carried_over {
-        // That part may be of another version of the source, or of another source altogether, or a peer's.
+        // The blocks that were already held may come from another version, another source or a peer, so a retry can
+        // help.
         let message = format!("{what}. A part was there before: it is read again from the start");
         TaskFailure::transient(Code::ChecksumMismatch, message)
     } else {

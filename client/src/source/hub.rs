@@ -37,10 +37,11 @@ use serde_json::Value;
 use std::{ops::Range, path::PathBuf, sync::Arc};
 use url::Url;
 
-/// Of a commit with more files, the cluster learns only the selected ones.
+/// The maximum number of a commit's files that are reported to the cluster. Beyond that, it learns only the selected
+/// ones.
 const MAX_TREE_FILES: usize = 50_000;
 
-/// What `hf auth login` has stored, and where.
+/// The token that `hf auth login` has saved, and the path of its file.
 async fn saved_token() -> Option<(String, PathBuf)> {
     if environment("HF_HUB_DISABLE_IMPLICIT_TOKEN").is_some_and(|value| is_on(&value)) {
         return None;
@@ -82,7 +83,7 @@ async fn target(url: Url, repository: &HubPath, allow: &AllowList) -> Result<Tar
 struct Revision {
     sha: String,
     id: Option<String>,
-    /// Publishers can put anything into these two.
+    /// This field and the next are untyped, because publishers can put anything into them.
     #[serde(default)]
     pipeline_tag: Value,
     #[serde(default)]
@@ -116,7 +117,7 @@ async fn shared_download(file: &HubPath, lister: &Lister<'_>) -> Result<Arc<Targ
     Ok(lister.hub_files.lock().entry(url).or_insert(target).clone())
 }
 
-/// The selected files, and how many the commit has. Adds all of them to `tree`.
+/// Returns the selected files, and the commit's total number of files. Also records the commit's files in `tree`.
 async fn entries(
     hub: &HubPath,
     lister: &Lister<'_>,
@@ -188,7 +189,8 @@ impl Backend for HubPath {
         (tree.pipeline_tag, tree.library_name) = (text(described.pipeline_tag), text(described.library_name));
         let (mut entries, commit_files) = entries(self, lister, &mut tree, &mut filter).await?;
         tree.files.sort_by(|a, b| a.path.cmp(&b.path));
-        // The masters keep a commit's first listing, which must also do for a node with trusted keys.
+        // The masters keep a commit's first listing, and may reuse it for a node with trusted keys. So note which files
+        // the signature ignores, even if this listing does not need it.
         let bundle = tree.files.iter().find(|file| file.path == SIGNATURE_FILE);
         if let Some(file) = bundle.filter(|_| !filter.is_signature(SIGNATURE_FILE)) {
             let url = self.file(&sha, SIGNATURE_FILE).url();
@@ -197,7 +199,8 @@ impl Backend for HubPath {
                 signed::note_ignored(&mut tree, &signature);
             }
         }
-        // Asking for the shards' links while their index is read saves a round trip. A read repeats what fails here.
+        // Resolving the shards' links while their index is read saves a round trip. If that fails here, the read tries
+        // again.
         let shards = entries
             .iter()
             .filter(|entry| !lister.names_only && filter.expects_shard(&entry.path));
@@ -215,7 +218,8 @@ impl Backend for HubPath {
             warnings = selection::select(lister, filter, &mut entries) => warnings?,
             never = links => never,
         };
-        // Anyone can list a gated repository. Fail now if this node cannot download from it, unless a header has shown that it can.
+        // Anyone can list a gated repository. Fail now if this node cannot download from it, unless reading a file's
+        // header has already proved that it can.
         let largest = entries.iter().max_by_key(|entry| entry.size_bytes);
         let was_read = |entry: &&Entry| {
             !lister.names_only

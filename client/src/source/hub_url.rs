@@ -1,4 +1,4 @@
-//! The address of the Hugging Face hub, and which web URLs stand for its repositories.
+//! The address of the Hugging Face hub, and which web URLs refer to its repositories.
 
 use super::{credentials::environment, failure, location::Location, prefixes::Prefixes};
 use crate::task::SourceFailure;
@@ -18,8 +18,8 @@ pub(super) fn endpoint() -> Result<Url, SourceFailure> {
         .ok_or_else(|| misconfigured("HF_ENDPOINT is not an http:// or https:// URL"))
 }
 
-/// Rewrites a hub's web URL as `hf://` if the allow list covers that. When `listing`, also rewrites those that
-/// could not be downloaded as plain files, so that the refusal names the form to allow.
+/// Rewrites a hub's web URL as `hf://` if the allow list covers the result. When `listing`, also rewrites URLs that
+/// cannot be downloaded as plain files, so that the refusal names the form to allow.
 pub(super) fn recognize(location: Location, allow: &Prefixes, listing: bool) -> Location {
     let Location::Url(url) = &location else {
         return location;

@@ -1,4 +1,4 @@
-//! A file whose bytes are in memory, such as a detached signature, whose source contains them.
+//! A file whose bytes are in memory, such as a detached signature in a `data:` URL.
 
 use super::{
     backend::{Backend, Lister, Tree},

@@ -11,14 +11,14 @@ pub(crate) const MAX_BUFFERS: usize = crate::budget::SOURCE_BUFFERS;
 /// Maximum shared buffers that local sources may hold. A read from a hung network share keeps its buffer until the
 /// kernel times out, and HTTP downloads must continue in the meantime.
 pub(crate) const MAX_LOCAL_BUFFERS: usize = 12;
-/// Maximum buffers that one artifact may hold for local sources. Four blocks keep a disk busy, and one hung share
-/// leaves buffers for the others.
+/// Maximum buffers that one copy may hold for local sources. Four blocks keep a disk busy, and one hung share leaves
+/// buffers for the others.
 pub(crate) const MAX_LOCAL_BUFFERS_PER_TASK: usize = 4;
 /// Maximum concurrent calls to local sources (stat, open, read). Each occupies a thread for as long as a network share
 /// hangs.
 pub(crate) const SOURCE_CALLS: usize = 16;
-/// Maximum concurrent calls to local sources for one artifact, including those of attempts that have ended. Hung shares
-/// of three models still leave capacity for others.
+/// Maximum concurrent calls to local sources for one copy, including those of attempts that have ended. Hung shares of
+/// three models still leave capacity for others.
 pub(crate) const SOURCE_CALLS_PER_TASK: usize = 4;
 /// Maximum concurrent operations on staging (hashing, syncing, forgetting). Separate from [`SOURCE_CALLS`], so that a
 /// hung source does not block work on data that has already arrived.
@@ -88,7 +88,7 @@ impl Default for SourceConfig {
         Self {
             connect_timeout: Duration::from_secs(10),
             no_progress_timeout: mooncake_proto::SOURCE_TIMEOUT,
-            // 2 KiB/s: a model would take years.
+            // This is about 2 KiB/s. At a lower rate, a model would take years.
             floor_bytes: FLOOR_BYTES,
             backoff_min: Duration::from_millis(500),
             backoff_max: Duration::from_secs(30),

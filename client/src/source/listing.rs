@@ -66,7 +66,8 @@ pub(crate) async fn list_source(
         if is_signed {
             signed::select(&lister, &filter, &mut tree, signature.as_deref()).await?;
         }
-        // The download must not begin while another write could still get the listed time.
+        // Wait until the listed times are old enough that another write would change them, before the download can
+        // begin.
         let is_recent =
             |listed: &Listed| listed.time_counts && listed.time_ms > 0 && !is_settled(listed.time_ms / 1000);
         if !names_only && tree.listed.values().any(is_recent) {
@@ -79,7 +80,7 @@ pub(crate) async fn list_source(
             format!("cannot list {location}: timed out after {LISTING_TIMEOUT:?}. Check the server or mount");
         TaskFailure::transient(Code::SourceUnavailable, message)
     })??;
-    // A signature gives a file a digest.
+    // Check this only now, because applying a signature gives files digests.
     let has_digest =
         |checksum: &Option<String>| Checksum::parse(checksum.as_deref().unwrap_or_default()).is_digest();
     let lacks_digests = tree.whole.is_none() && tree.entries.iter().any(|entry| !has_digest(&entry.checksum));
@@ -137,7 +138,8 @@ pub(crate) async fn list_source(
         listing.name = reference.tag.filter(|tag| tag != "latest");
     }
     if let Some((mut commit, name)) = tree.commit {
-        // Under an id of the caller's choice it is a repository of its own, which the hub cannot complete.
+        // Under a model id that the caller chose, the version is a separate repository, so the hub's file list does not
+        // apply.
         if let Some(id) = request.model.model_id
             && !id.eq_ignore_ascii_case(&commit.repo)
         {
@@ -188,7 +190,7 @@ mod tests {
     use super::too_deep;
 
     #[test]
-    fn deep_id_gets_a_well_formed_suggestion() {
+    fn model_id_with_too_many_parts_gets_a_two_part_suggestion() {
         for (id, suggestion) in [("p/org/a", "org/a"), ("org//a", "org/a"), ("org/a/", "org/a")] {
             let warning = format!("{:?}", too_deep(id).unwrap());
             assert!(

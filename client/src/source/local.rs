@@ -1,10 +1,9 @@
 //! Sources on this machine: `file://` and absolute paths.
 //!
-//! Guaranteed: what is opened is the path that was compared with the allow list, with every symbolic link
-//! resolved beforehand and none followed afterwards (where the kernel knows `openat2`; elsewhere only the last
-//! component is protected against an exchange in between); a regular file; of the declared size before and
-//! after. Not guaranteed: that somebody who changes a file and sets its time back is noticed by anything but
-//! the checksum.
+//! Guaranteed: the opened path is the one that was checked against the allow list. Every symbolic link is resolved
+//! beforehand, and none is followed afterwards (without `openat2`, only the last component is protected against being
+//! swapped). The file is regular, and has the declared size before and after the read. Not guaranteed: detecting a
+//! change whose timestamps were reset, except by the checksum.
 
 pub(super) mod batch;
 
@@ -136,7 +135,7 @@ impl Version {
 pub(super) fn resolve(allow: &AllowList, file: &SourceFile, path: &Path) -> Result<PathBuf, TaskFailure> {
     let resolved = match path.canonicalize() {
         Ok(resolved) => resolved,
-        // Whether a path outside exists is nobody's business.
+        // Report the real error only for allowed paths, so that a caller cannot learn whether any other path exists.
         Err(e) if allow.allows_as_written(path) => return Err(cannot_read(file, &e)),
         Err(_) => return Err(allow.deny(&file.path, &file.location)),
     };
@@ -168,13 +167,13 @@ pub(super) fn open(allow: &AllowList, file: &SourceFile) -> Result<(File, Versio
     Ok((opened, Version::of(&meta)))
 }
 
-/// Opens a path that holds no symbolic link, and does not follow one that was put there meanwhile. Does not
-/// wait for the writer of a FIFO either.
+/// Opens a path whose symbolic links are resolved, without following any that was created since. Does not block on a
+/// FIFO either.
 fn open_resolved(path: &Path) -> io::Result<File> {
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY;
     match rustix::fs::openat2(CWD, path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS) {
         Ok(fd) => Ok(fd.into()),
-        // Old kernels, and containers whose filter does not know the call.
+        // Fall back for old kernels, and for containers whose seccomp filter rejects `openat2`.
         Err(rustix::io::Errno::NOSYS | rustix::io::Errno::PERM) => {
             Ok(rustix::fs::open(path, flags, Mode::empty())?.into())
         }
@@ -204,7 +203,7 @@ fn cannot_read(file: &SourceFile, error: &io::Error) -> TaskFailure {
     }
 }
 
-/// A source that is open, until its file is taken.
+/// An open source file. If it is dropped before `file` is taken, it is closed in the background.
 pub(super) struct Source {
     pub(super) file: Option<File>,
     pub(super) turns: Arc<shared::Buffers>,
@@ -217,7 +216,8 @@ impl Source {
 }
 
 impl Drop for Source {
-    /// Where a transfer is left early. Closing may wait for a network share, too: it takes its turn.
+    /// Closes the file of a transfer that ended early. Closing can block on a network share, so it waits for a call
+    /// permit like any other call.
     fn drop(&mut self) {
         let Some(file) = self.file.take() else { return };
         let Ok(runtime) = tokio::runtime::Handle::try_current() else {
@@ -227,13 +227,13 @@ impl Drop for Source {
         runtime.spawn(async move {
             let turn = turns.call_eventually().await;
             let closed = tokio::task::spawn_blocking(move || drop((file, turn)));
-            // Nothing in it panics; and a runtime that shuts down leaves the file to the end of the process.
+            // The task cannot panic. If the runtime is shutting down, the file is closed when the process exits.
             let _ = closed.await;
         });
     }
 }
 
-/// Whether the files' sources can be read, now.
+/// Checks that the files' sources can be opened now.
 pub(super) async fn look(context: &Arc<Context>, files: Vec<SourceFile>) -> Result<(), TaskFailure> {
     batch::for_each(context, files, (), |context, file, ()| {
         open(&context.allow, &file).map(drop)
@@ -258,7 +258,7 @@ fn read(source: &File, file: &SourceFile, offset: u64, bytes: &mut [u8]) -> Resu
     })
 }
 
-/// Copies what is missing of one file.
+/// Copies the missing blocks of one file.
 async fn fetch(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), TaskFailure> {
     if !context.needs_source(file) {
         return Ok(());
@@ -266,7 +266,7 @@ async fn fetch(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), Tas
     let (looked_at, what) = (context.clone(), file.clone());
     let opened = context.call_source(file, move || {
         let (source, version) = open(&looked_at.allow, &what)?;
-        // Advice only: some filesystems have none to take.
+        // This is only a hint, and some filesystems do not support it.
         let _ = rustix::fs::fadvise(&source, 0, None, rustix::fs::Advice::Sequential);
         let (file, turns) = (Some(source), looked_at.buffers.clone());
         Ok((Source { file, turns }, version))
@@ -283,7 +283,7 @@ async fn fetch(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), Tas
     let what = file.clone();
     let after = context.call_source(file, move || {
         let after = check_unchanged(source.file(), &what, version);
-        // In this call's turn.
+        // Close the file now, while this call holds its permit.
         drop(Arc::into_inner(source).and_then(|mut source| source.file.take()));
         let is_versioned = what.identity.is_some()
             && what.checksum.source_version() == Some(&modified)
@@ -296,7 +296,7 @@ async fn fetch(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), Tas
     Ok(())
 }
 
-/// The part of `count` that a file gets. It is that of its missing blocks among the model's, so that all files end together.
+/// This file's share of `count`, in proportion to its missing blocks, so that all files finish together.
 fn share(context: &Context, file: &SourceFile, count: usize) -> usize {
     let own = file.blocks.clone().filter(|&block| context.wants(block)).count();
     let all = context
@@ -306,7 +306,7 @@ fn share(context: &Context, file: &SourceFile, count: usize) -> usize {
     (count * own).div_ceil(all.max(1)).clamp(1, count)
 }
 
-/// Reads the next missing blocks while one is hashed, and several before that are written.
+/// Copies a file's missing blocks in a pipeline: it reads ahead, hashes in order, and writes concurrently.
 async fn copy_blocks(
     context: &Arc<Context>,
     file: &Arc<SourceFile>,
@@ -342,7 +342,8 @@ async fn copy_blocks(
         Ok(())
     };
     let store = async {
-        // After a long gap the hash reads back. The transfer does not wait for that, because it holds shared buffers.
+        // After a long run of held blocks, the hasher reads back from staging instead. The transfer does not wait for
+        // that, because it holds shared buffers.
         let mut in_order = file.digest.next_block().await.unwrap_or(file.blocks.start);
         let mut writing = VecDeque::new();
         while let Some((block, task, slot)) = reads.recv().await {
@@ -393,7 +394,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn running_out_of_descriptors_names_the_limit() {
+    fn descriptor_exhaustion_error_suggests_raising_the_ulimit() {
         let file = SourceFile::named("f", crate::source::Location::Path("/f".into()));
         for (errno, advice) in [(libc::EMFILE, "ulimit -Hn"), (libc::EIO, "check the disk")] {
             let failure = cannot_read(&file, &io::Error::from_raw_os_error(errno));

@@ -33,7 +33,7 @@ impl fmt::Display for Location {
 /// A URL for messages and logs: without user info, and with `?…` for its query and fragment.
 pub(crate) fn redact(url: &Url) -> String {
     let mut shown = url.clone();
-    // These fail only for URLs that cannot have them.
+    // These calls fail only for URLs that cannot have a user name or password.
     let _ = shown.set_username("");
     let _ = shown.set_password(None);
     let hidden = url.query().is_some() || url.fragment().is_some();
@@ -52,7 +52,7 @@ impl Location {
         matches!(self, Self::Url(url) if url.as_str() == PUSH_SOURCE)
     }
 
-    /// For messages. `path` is the file that comes from here, or empty during a listing.
+    /// Describes the location for messages. `path` is the file that comes from it, or empty during a listing.
     pub(super) fn describe(&self, path: &str) -> String {
         match path {
             "" => self.to_string(),
@@ -60,7 +60,7 @@ impl Location {
         }
     }
 
-    /// Reads `file://…`, an absolute path or a remote URL. The error never repeats the text: it may be signed.
+    /// Parses `file://…`, an absolute path or a remote URL. The error never quotes the text, which may be a signed URL.
     pub fn parse(text: &str) -> Result<Self, TaskFailure> {
         let location = match Source::parse(text).map_err(SourceFailure::from)? {
             Source::Path(path) => Self::Path(path),

@@ -7,12 +7,12 @@
 //! - Nothing is read until every source of the manifest is known to be inside the [`AllowList`].
 //! - [`acquire`] returns a seal only when every block is durable, every declared checksum matches, and the seal equals the
 //!   expected one, if there is one.
-//! - Blocks from peers do not count as the source's. They are kept if the file's checksum matches, and otherwise downloaded
-//!   again. A copy that reproduces the expected seal needs no source. Of a listed object, the main
-//!   seed also keeps what the job's other seeds delivered.
+//! - Blocks from peers do not count as the source's. They are kept if the file's checksum matches, and otherwise
+//!   downloaded again. A copy that reproduces the expected seal needs no source. For a listed bucket object, the main
+//!   seed also keeps the blocks that the job's other seeds delivered.
 //! - Until the seal, a file without a digest must stay as it was listed. A response that shows another ETag or time is
-//!   accepted only if a new listing of the bucket still shows the old ones. Where times count, the source is asked once more
-//!   after the last byte.
+//!   accepted only if a new listing of the bucket still shows the old ones. If the modification time is part of a
+//!   file's version, the source is checked once more after the last byte.
 //! - Without a checksum or seal, only blocks of the same version of the same source are resumed (`provenance`).
 //!   With an expected seal, all blocks are kept and the seal decides. A `finished` file is not read again.
 //! - A file with a wrong checksum, size or version is discarded as a whole, even if another file fails first or the task is
@@ -20,15 +20,15 @@
 //! - Bytes beyond a file's declared size, and the bodies of error responses, are never written.
 //! - Block buffers are bounded for the whole node: [`limits::MAX_BUFFERS`], and one for each additional connection (see
 //!   `--source-connections`).
-//! - A cancellation waits for at most one disk operation, and keeps verified blocks. It does not wait for a source. If the
-//!   disk hangs, the artifact's handle is closed, so that a late write does not count.
+//! - A cancellation waits for at most one disk operation, and keeps verified blocks. It does not wait for a source. If
+//!   the disk hangs, the copy's handle is closed, so that a late write does not count.
 //! - A local source that hangs stops only its own downloads. Source calls, their buffers and work on staged files have
 //!   separate slots, and each model gets a share of them.
 //!
 //! Not guaranteed:
 //! - That no peer has received blocks of a file that is later discarded. The seal will not reproduce their digests.
 //! - For a file without a checksum, detecting a change that leaves its ETag or timestamps as they were.
-//! - Access to local sources once those that hang have used up [`limits::MAX_LOCAL_BUFFERS`] or [`limits::SOURCE_CALLS`].
+//! - Access to local sources once hung sources have used up [`limits::MAX_LOCAL_BUFFERS`] or [`limits::SOURCE_CALLS`].
 //!   The others then fail with a retryable error that says so.
 //! - A minimum rate beyond [`SourceConfig::floor_bytes`] per connection.
 
@@ -111,11 +111,11 @@ pub(crate) fn blocking_calls(node: &crate::budget::Limits) -> usize {
 pub(crate) struct AcquireTask {
     /// The staging that receives the bytes.
     pub artifact: Arc<LocalCopy>,
-    /// Parallel to the manifest's files.
+    /// The source of each file, in manifest order.
     pub sources: Sources,
     /// The sources that the node may read.
     pub allow: AllowList,
-    /// Set when the artifact was sealed before: the result must be the same.
+    /// The existing seal, if the model version was sealed before. The result must reproduce it.
     pub expected_seal: Option<Seal>,
     /// Progress counters.
     pub counters: Arc<TransferCounters>,
@@ -240,7 +240,8 @@ async fn run(
     Ok(carried_over)
 }
 
-/// The non-empty files. Checks the source of each incomplete one first, so that a bad source fails the job before any is read.
+/// Returns the non-empty files. Checks the source of each incomplete file first, so that a bad source fails the job
+/// before anything is read.
 async fn plan(
     context: &Arc<Context>,
     copy: &Arc<LocalCopy>,
@@ -269,7 +270,7 @@ async fn plan(
         let location = hub_url::recognize(location, &context.allow, false);
         let blocks = copy.blocks().of_file(index);
         let (listed, is_listed_object) = (Listed::of(file), listed::is_listed_object(file, source));
-        // An object is reused whole. Otherwise only the blocks that were downloaded count.
+        // A bucket object that was reused from another model counts as this node's download, but only as a whole.
         let is_reused = is_listed_object && !context.sealed && copy.is_proven_by_donor(index);
         let (identity, is_finished) = earlier[index];
         if is_reused || is_finished {
@@ -318,9 +319,10 @@ async fn plan(
     Ok(files)
 }
 
-/// An empty file has no source, but it may have a checksum.
+/// Verifies the checksum of an empty file, which needs no source.
 fn no_bytes(context: &Context, path: &str, checksum: &Checksum) -> Result<(), TaskFailure> {
-    // The first release sealed models without reading other spellings of a digest.
+    // Skip the check under a seal, because the first release sealed models without verifying every spelling of a
+    // digest.
     let Some(check) = context.file_check(checksum, 0).filter(|_| !context.sealed) else {
         return Ok(());
     };
@@ -386,7 +388,7 @@ async fn one_pass(
         && failure.is_any(&CORRUPT_FILE_CODES)
         && context.share.is_none()
     {
-        // If this task is stopped while it waits, the end of the download discards them.
+        // If this task is stopped while it waits, the mark makes the end of the download discard the blocks.
         context.mark_corrupt(&file.blocks);
         quiet(&file.writes, copy, context.config.drain_timeout).await;
         context.forget_corrupt(&file.blocks).await?;
@@ -397,7 +399,7 @@ async fn one_pass(
     result
 }
 
-/// Failures after which what was read of the file cannot be trusted to be one version of it.
+/// The failures after which a file's downloaded blocks may be wrong, or mix two versions.
 const CORRUPT_FILE_CODES: [Code; 3] = [Code::ChecksumMismatch, Code::SourceChanged, Code::SizeMismatch];
 
 /// Makes everything durable, then computes the seal.
@@ -409,7 +411,7 @@ async fn seal(
 ) -> Result<Seal, TaskFailure> {
     let artifact = copy.clone();
     for (index, file) in artifact.manifest().files.iter().enumerate() {
-        // A peer's block that landed while its file was read is no more proven than one from before.
+        // Blocks that arrived from peers during the download are as unproven as those that were held before it.
         let unproven = artifact.unproven(artifact.blocks().of_file(index));
         if expected.is_none() && !file.checksum.is_digest() && !unproven.is_empty() {
             context.forget_held(unproven).await?;

@@ -1,4 +1,5 @@
-//! A set of directories and URL prefixes. A path is inside a directory only if it is so with every symbolic link resolved.
+//! A set of directories and URL prefixes. Whether a path is inside a directory is decided after resolving all symbolic
+//! links.
 
 use mooncake_proto::source::{Prefix, Scheme, Source};
 use std::{
@@ -60,7 +61,7 @@ impl Prefixes {
     pub(crate) fn allows_resolved(&self, written: &Path, resolved: &Path) -> bool {
         let leads_there =
             |folder: &PathBuf| folder.canonicalize().is_ok_and(|real| resolved.starts_with(real));
-        // A folder that is part of a resolved path holds no link itself.
+        // A directory that is a prefix of a resolved path contains no links, so the first test needs no disk access.
         self.folders().any(|f| resolved.starts_with(f))
             || self.folders().filter(|f| written.starts_with(f)).any(leads_there)
             || self

@@ -27,13 +27,14 @@ const KIND: durable::Kind = durable::Kind {
 };
 /// Files up to this size get no record: downloading them again is cheaper than syncing one.
 const SMALL_FILE_BYTES: u64 = 1 << 20;
-/// Bounds the side file, which is rewritten for each record: a file needs at least this fraction of the model.
+/// Bounds the provenance file, which is rewritten for each record. A file gets a record only if it is larger than the
+/// model's size divided by this.
 const MAX_RECORDS: u64 = 4096;
 /// Query parameters of signed URLs (S3, GCS, CloudFront, Azure) that do not select the object.
 const SIGNING_PARAMETERS: &str = "signature expires awsaccesskeyid googleaccessid policy key-pair-id \
     sig se st sp sv sr ss srt si sip spr skoid sktid skt ske sks skv";
 
-/// Loads the records of earlier attempts. An unreadable side file counts as empty.
+/// Loads the records of earlier attempts. An unreadable provenance file counts as empty.
 pub(super) async fn load(context: &Arc<Context>, copy: &Arc<LocalCopy>) -> Result<(), TaskFailure> {
     let (shared, copy) = (context.clone(), copy.clone());
     context
@@ -59,7 +60,7 @@ pub(super) async fn load(context: &Arc<Context>, copy: &Arc<LocalCopy>) -> Resul
 
 /// The blocks that cannot be resumed, whichever version the source has now.
 pub(super) fn unusable(context: &Context, copy: &LocalCopy, file: &SourceFile) -> Vec<u32> {
-    // An extra seed also replicates, and compares its copy with the seal.
+    // An extra seed also gets blocks from its peers, and later compares its copy with the seal, so it keeps all blocks.
     if context.can_verify(file) || context.share.is_some() || file.is_finished {
         return Vec::new();
     }
@@ -87,7 +88,8 @@ pub(super) async fn bind(
     let small = SMALL_FILE_BYTES.max(context.total_bytes / MAX_RECORDS);
     let validator = validator.filter(|_| file.size_bytes > small);
     let is_unresumable = needs_record && validator.is_none();
-    // Without a record, a listed object's blocks would later pass for those of the listed version.
+    // A listed object needs at least an empty record. Without one, its blocks would later be mistaken for the listed
+    // version's.
     let needs_marker = file.is_listed_object && file.blocks.len() > 1;
     let validator = validator.or(needs_marker.then(String::new));
     let record = validator.filter(|_| needs_record).map(|validator| Record {

@@ -1,7 +1,7 @@
 //! Files that a caller uploads. [`mooncake_proto::api::PushRequest`] has the protocol.
 //!
-//! An acquisition with such files opens an [`Inbox`], through which the HTTP port writes blocks in any order. Everything
-//! else is as for any source: each file waits for its blocks, and is checked against its SHA-256.
+//! A download with such files opens an [`Inbox`], through which the HTTP port writes blocks in any order. The rest
+//! works as for any source: each file waits for its blocks, and is checked against its SHA-256.
 
 use super::{
     backend::{Backend, Lister, Tree},
@@ -59,7 +59,7 @@ impl Backend for Push {
             while context.wants(block) {
                 let is_open = copy.check_open();
                 is_open.map_err(|e| disk_failure(e.code(), &e))?;
-                // Its sender lives in the artifact.
+                // This cannot fail, because the copy owns the sender.
                 let _ = progress.changed().await;
             }
         }
@@ -70,29 +70,29 @@ impl Backend for Push {
 /// A file of a published model, by its index.
 type BaseFile = Option<(Arc<LocalCopy>, usize)>;
 
-/// Where the uploads for one acquisition arrive.
+/// Receives the uploads for one download.
 pub(crate) struct Inbox {
     artifact: Arc<LocalCopy>,
-    /// Taken when the acquisition ends, after which no write may begin.
+    /// The download's context. It is removed when the download ends, after which no write may begin.
     context: RwLock<Option<Arc<Context>>>,
     /// The path and blocks of each pushed file.
     files: Vec<(String, Range<u32>)>,
-    /// As the latest offer numbered them.
+    /// The base files for deltas, in the order in which the uploader last offered them.
     base: Mutex<Arc<[BaseFile]>>,
-    /// Each running request holds a receiver.
+    /// Each running upload request holds a receiver, so the sender shows when none is left.
     visitors: watch::Sender<()>,
     arrival: Notify,
     failure: watch::Sender<Option<TaskFailure>>,
 }
 
-/// Why a block was not taken.
+/// Why an uploaded block was rejected.
 #[derive(Debug)]
 pub(crate) enum Refusal {
-    /// The acquisition has ended.
+    /// The download has ended.
     Closed,
     /// The manifest has no such block.
     Invalid,
-    /// It does not decode to its CRC, probably because one end's base is damaged or gone.
+    /// The decoded block does not match its CRC, probably because the base file at one end is damaged or gone.
     Undecodable,
 }
 
@@ -108,7 +108,7 @@ impl Drop for Open {
     }
 }
 
-/// Takes uploads for the pushed ones among `files` until it is dropped. Ends only with a failure.
+/// Accepts uploads for the pushed files among `files` until the future is dropped. It completes only with a failure.
 pub(super) fn receive(
     context: &Arc<Context>,
     copy: &Arc<LocalCopy>,
@@ -196,7 +196,8 @@ impl Inbox {
         files.filter(|file| !file.blocks.is_empty()).collect()
     }
 
-    /// Looks for the offered files among the models in the job's scope. Blocking.
+    /// Plans an upload: lists the missing blocks, and looks for the offered base files among the models in the job's
+    /// scope. Blocking.
     pub(crate) fn plan(&self, store: &Store, base_files: &[Digest]) -> Result<UploadPlan, Refusal> {
         let context = self.context.read().clone().ok_or(Refusal::Closed)?;
         let mut found: HashMap<_, BaseFile> = base_files.iter().map(|digest| (digest, None)).collect();
@@ -223,7 +224,7 @@ impl Inbox {
         Ok(plan)
     }
 
-    /// The size of the block, if the header is possible.
+    /// Validates a block's header, and returns the block's size in bytes.
     pub(crate) fn check(&self, header: BlockHeader) -> Result<usize, Refusal> {
         let range = self.artifact.blocks().locate(header.block);
         let len = range.map(|range| range.len).filter(|len| header.len <= *len);

@@ -15,7 +15,8 @@ use std::{ops::Range, sync::atomic::Ordering::Relaxed};
 
 /// Makes one request of a listing, within the node's connection limit. `request` must not call this again.
 ///
-/// A failure does not count while other requests succeed, or while the limit is still falling to what the server takes.
+/// A failure does not use up a retry while other requests succeed, or while the connection limit is still falling to
+/// what the server accepts.
 pub(super) async fn retrying<T, F: Future<Output = Result<T, RequestError>>>(
     lister: &Lister<'_>,
     request: impl Fn() -> F,
@@ -41,7 +42,8 @@ pub(super) async fn retrying<T, F: Future<Output = Result<T, RequestError>>>(
         if std::mem::replace(&mut seen_successes, successes) != successes || is_overload {
             retry.progress();
         }
-        // Requests that are refused even one at a time share their retries, or each would wait out its own.
+        // Requests that are throttled even when sent alone share one retry budget. Otherwise each would have to exhaust
+        // its own.
         if error.is_throttling()
             && !is_overload
             && lister.refusals.fetch_add(1, Relaxed) >= lister.config.retries
@@ -70,7 +72,8 @@ pub(super) async fn read_body<F: Future<Output = Result<Response, RequestError>>
     .await
 }
 
-/// Requests one byte of the source that is being listed. It is no HEAD request, because a signed URL allows only one method.
+/// Requests one byte of the source that is being listed. It does not use HEAD, because a signed URL allows only one
+/// method.
 pub(super) async fn first_byte(
     lister: &Lister<'_>,
     endpoint: &dyn Endpoint,
@@ -79,7 +82,7 @@ pub(super) async fn first_byte(
     retrying(lister, get).await
 }
 
-/// Like [`read_body`], for a request of this range. Empty if the server sends other bytes, and not the start of the file.
+/// Like [`read_body`], but requests `range`. Returns no bytes if the response starts at another offset.
 pub(super) async fn read_range(
     lister: &Lister<'_>,
     file: &SourceFile,

@@ -7,7 +7,7 @@ use mooncake_model_files::{Declarations, Entry, Filter, Read};
 use mooncake_proto::api::Warning;
 use std::path::Path;
 
-/// Reads of documents and headers that may run or wait for a connection.
+/// The maximum number of document and header reads that are running or waiting for a connection.
 pub(super) const CONCURRENT_READS: usize = 256;
 const READ_BUFFER_BYTES: u64 = 32 << 20;
 

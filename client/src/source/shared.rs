@@ -32,15 +32,17 @@ pub(crate) struct Shared {
     pub(crate) pool: Pool,
     buffers: Queue,
     local_buffers: Queue,
-    /// Each filled buffer holds a clone, so the count tells whether any is waiting for this node's disk.
+    /// Each filled buffer holds a clone, so the reference count shows whether any buffer is waiting for this node's
+    /// disk.
     filled: Arc<()>,
     local_calls: Queue,
-    /// By the staging directory of a download, or `None` for all comparisons. A leaf lock.
+    /// The quota of each download by its staging directory, and under `None` the one that all comparisons share. A leaf
+    /// lock.
     quotas: Mutex<HashMap<Option<PathBuf>, Weak<Quota>>>,
     pub(super) disk_steps: Arc<Semaphore>,
     pub(super) hashers: Arc<Semaphore>,
     pub(super) listings: Arc<Semaphore>,
-    /// One path at a time, so that a hung mount occupies one thread.
+    /// Allows one path check at a time, so that a hung mount occupies only one thread.
     pub(super) path_probe: Arc<Semaphore>,
     pub(super) connections: ConnectionSlots,
 }
@@ -140,7 +142,7 @@ impl Queue {
     }
 }
 
-/// One artifact's limits for local sources, across all its attempts. A hung call keeps its permit after its attempt has
+/// One copy's limits for local sources, across all its attempts. A hung call keeps its permit after its attempt has
 /// ended, so retries cannot exhaust the node's permits.
 #[derive(Debug)]
 struct Quota {

@@ -36,8 +36,8 @@ pub(super) async fn read(lister: &Lister<'_>, source: &str, size_bytes: u64) -> 
 
 /// Reduces a listing to what its signature covers, with the signed digests as checksums.
 ///
-/// A node without keys only prepares the listing for targets that have some. It leaves a source's bad or missing
-/// signature for them to refuse, because the other targets may take the model.
+/// A node without trusted keys only prepares the listing for target nodes that have some. It reports a bad or missing
+/// signature as a warning, and leaves the refusal to those nodes, because other targets may accept the model.
 pub(super) async fn select(
     lister: &Lister<'_>,
     filter: &Filter,
@@ -94,7 +94,8 @@ async fn apply(
     if let Some((commit, _)) = tree.commit.as_mut().filter(|_| !is_detached) {
         note_ignored(commit, &signature);
     }
-    // One file beside its signature is a choice, and so is a path in a commit.
+    // Warn of signed files that are missing, unless the caller named a single file with a detached signature. Files
+    // elsewhere in the commit count as present.
     if tree.entries.len() > 2 || !is_detached {
         let of_commit = tree
             .commit

@@ -1,4 +1,4 @@
-//! Where the blocks go that are read from a source.
+//! The destination of the blocks that are read from a source.
 
 use crate::{
     activity::Activity,
@@ -29,7 +29,7 @@ pub(super) enum Sink {
 pub(super) struct BlockDigests {
     blocks: BlockMap,
     seal: Seal,
-    /// The digests behind the seal. Empty if this node does not have them.
+    /// The block digests that the seal was computed from. Empty if this node does not have them.
     expected: Vec<Digest>,
     found: Vec<OnceLock<Digest>>,
     downlink: Downlink,
@@ -46,7 +46,7 @@ impl BlockDigests {
         }
     }
 
-    /// `None` while a block is missing.
+    /// The digests of all blocks, or `None` while one is missing.
     pub(super) fn all(&self) -> Option<Vec<Digest>> {
         self.found.iter().map(|digest| digest.get().copied()).collect()
     }
@@ -102,12 +102,13 @@ impl Sink {
         }
     }
 
-    /// Where requests note what they wait for. Nobody reads that of a comparison.
+    /// Where requests record what they are waiting for. A comparison gets a dummy that nobody reads.
     pub(super) fn activity(&self) -> Arc<Activity> {
         self.copy().map_or_default(|copy| copy.activity.clone())
     }
 
-    /// Takes a block. Fails with [`WriteError::DigestMismatch`] if it is known not to be the sealed one. Blocking.
+    /// Stores a block. Fails with [`WriteError::DigestMismatch`] if it is known to differ from the sealed one.
+    /// Blocking.
     pub(super) fn write(&self, block: u32, bytes: Payload<'_>) -> Result<(), WriteError> {
         match self {
             Self::Copy(copy) => copy.write(block, bytes, None).map(drop),

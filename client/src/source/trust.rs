@@ -14,14 +14,14 @@ use std::{fmt::Display, path::Path};
 #[derive(Debug, Default)]
 pub(crate) struct Trust(Vec<(Key, Option<Prefixes>)>);
 
-/// Why this node does not stage a model.
+/// The failure for a model that this node refuses to stage because of its signature.
 pub(crate) fn refusal(why: impl Display) -> TaskFailure {
     let message = format!("{REFUSAL}: {why}");
     TaskFailure::fatal(Code::SignatureRefused, message)
 }
 
 impl Trust {
-    /// Reads the files of values in the form `[PREFIX=]FILE`.
+    /// Parses values of the form `[PREFIX=]FILE`, and reads the keys in each file.
     pub(super) fn parse(values: &[String]) -> Result<Self, String> {
         let mut keys = Vec::new();
         for value in values {

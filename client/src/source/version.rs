@@ -11,7 +11,7 @@ use reqwest::{
 };
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// After this, a further write changes the modification time, however that is rounded.
+/// The time after which a further write changes a file's modification time, however the server rounds it.
 pub(super) const SETTLING_TIME: Duration = Duration::from_secs(2);
 
 /// The manifest checksum that pins a file to an ETag or modification time.
@@ -30,21 +30,22 @@ pub(super) fn is_settled(time_s: i64) -> bool {
     u64::try_from(time_s).is_ok_and(|time_s| (1..now_s.saturating_sub(1)).contains(&time_s))
 }
 
-/// The extension that a bucket's response has in place of `Last-Modified` and its URL.
+/// An extension of a bucket's response that replaces its `Last-Modified` header and its URL.
 #[derive(Clone, Copy)]
 pub(super) struct Stamp {
-    /// 0 if the store sent none.
+    /// The modification time in seconds since the Unix epoch, or 0 if the store sent none.
     pub time_s: i64,
     pub is_cloud: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Version {
-    /// As it was sent, unless that is empty.
+    /// The ETag as it was sent, or `None` if it is missing or empty.
     etag: Option<String>,
-    /// The modification time since the Unix epoch, or 0 if there is none.
+    /// The modification time in seconds since the Unix epoch, or 0 if there is none.
     time_s: i64,
-    /// The time's second has passed, so that another write would change it (RFC 9110, 8.8.2.2).
+    /// Whether the modification time is at least a second old, so that another write would change it. This is the rule
+    /// of RFC 9110, section 8.8.2.2.
     is_settled: bool,
     /// See [`Listed::time_counts`].
     time_counts: bool,
@@ -88,12 +89,12 @@ impl Version {
         etag.or_else(|| self.is_settled.then(|| self.date()))
     }
 
-    /// Whether the time counts, and is too recent to tell one write from the next.
+    /// Whether the modification time is part of the version, but too recent to distinguish one write from the next.
     pub(super) fn is_recent(&self) -> bool {
         self.time_counts && self.time_s > 0 && !self.is_settled
     }
 
-    /// What a listing records beside the [label](Self::label). `None` if that would show no change.
+    /// The metadata that a listing records besides the [label](Self::label). `None` if it could not reveal a change.
     pub(super) fn listed(&self) -> Option<Listed> {
         ((self.etag.is_some() || self.is_settled) && !self.is_recent()).then(|| Listed {
             time_ms: self.time_s * 1000,
@@ -102,14 +103,16 @@ impl Version {
         })
     }
 
-    /// All that identifies the version. `None` if that cannot show that two responses have the same content.
+    /// A string of everything that identifies the version. `None` if it cannot prove that two responses have the same
+    /// content.
     pub(super) fn validator(&self) -> Option<String> {
         let time_s = if self.time_counts { self.time_s } else { 0 };
         self.label()
             .map(|_| format!("{} {time_s}", self.etag.as_deref().unwrap_or_default()))
     }
 
-    /// How this differs from what the manifest says about the file, if it does. An empty version says nothing.
+    /// Describes how this version differs from the one in the manifest, if it does. An empty version in the manifest is
+    /// not compared.
     pub(super) fn differs_from_manifest(&self, file: &SourceFile) -> Option<String> {
         let (version, found) = (file.checksum.source_version()?, self.label().unwrap_or_default());
         let seconds = version.strip_prefix(MODIFIED);
@@ -177,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_counts_except_on_a_clouds_own_endpoint() {
+    fn modification_time_is_part_of_the_version_except_on_a_cloud_endpoint() {
         for (host, counts) in [("store.example", true), ("b.s3.amazonaws.com", false)] {
             let (first, rewritten) = (version(host, "\"a\"", 1), version(host, "\"a\"", 2));
             assert_eq!(first.difference(&rewritten).is_some(), counts, "{host}");
@@ -193,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_weak_etag_is_no_condition_and_needs_a_settled_time() {
+    fn weak_etag_is_not_a_precondition_and_needs_an_old_enough_modification_time() {
         let weak = |second| version("store.example", "W/\"a\"", second);
         assert_eq!(
             version("store.example", "\"a\"", 1).condition().unwrap().0,

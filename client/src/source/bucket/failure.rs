@@ -1,4 +1,4 @@
-//! What the failure of a request to an object store means.
+//! Interprets the failures of requests to an object store.
 
 use super::Object;
 use crate::{
@@ -17,7 +17,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-/// S3 and Azure refuse a signature whose time is further off.
+/// The largest clock skew at which S3 and Azure accept a signature.
 const MAX_SKEW: Duration = Duration::from_secs(15 * 60);
 const ARCHIVED: [&str; 3] = ["InvalidObjectState", "BlobArchived", "BlobBeingRehydrated"];
 
@@ -25,7 +25,7 @@ const ARCHIVED: [&str; 3] = ["InvalidObjectState", "BlobArchived", "BlobBeingReh
 pub(super) enum Failure {
     #[error("{}", .0.refusal)]
     Refused(Box<Refused>),
-    /// By the service that issues the node's credentials. The bucket was not asked.
+    /// The service that issues the node's credentials refused the request, so the bucket was never contacted.
     #[error("{}", .0.refusal)]
     LoginRefused(Box<Refused>),
     #[error("it is a directory")]
@@ -55,10 +55,10 @@ pub(super) fn cause(error: &object_store::Error) -> String {
     root(error).to_string()
 }
 
-/// Why no client could be built.
+/// Explains why an `object_store` client could not be built.
 pub(super) fn config_cause(error: &object_store::Error) -> String {
     let cause = cause(error);
-    // The library tells only in this text that it does not know a file's `type`.
+    // Only this error text reveals that the library does not know the `type` of a credentials file.
     match cause
         .strip_prefix("unknown variant `")
         .and_then(|rest| rest.split_once('`'))
@@ -72,7 +72,7 @@ pub(super) fn config_cause(error: &object_store::Error) -> String {
     }
 }
 
-/// The bucket's region, if the request went to another.
+/// The bucket's region, if the request failed because it went to another region.
 pub(super) fn region(error: &object_store::Error) -> Option<String> {
     match root(error).downcast_ref() {
         Some(Failure::Refused(refused)) if matches!(refused.refusal.status, 301 | 307 | 400) => {
@@ -94,7 +94,7 @@ pub(super) fn renewal_wait(error: &object_store::Error) -> Option<Duration> {
     }
 }
 
-/// Says so if the node has AWS settings that other tools would use.
+/// A hint to append to an error if the node has AWS settings that other tools use but this client ignores.
 fn ignored_settings(object: &Object) -> &'static str {
     let variable = std::env::var_os;
     let has_files = || variable("HOME").is_some_and(|home| Path::new(&home).join(".aws").exists());

@@ -42,22 +42,23 @@ use url::Url;
 
 /// The size that gateways to a filesystem report for a directory.
 const DIRECTORY_BYTES: u64 = 4096;
-/// Concurrent requests that tell directories from files.
+/// The maximum number of concurrent requests that distinguish directories from files.
 const MAX_PROBES: usize = 32;
 
-/// An object, and whether a cloud's own endpoint has described it.
+/// An object's metadata, and whether it came from a cloud provider's own endpoint.
 type Described = (ObjectMeta, bool);
 
 /// One page of a listing.
 struct Page {
     objects: Vec<ObjectMeta>,
-    /// Continues the listing, unless this page is the last.
+    /// The token that continues the listing, unless this page is the last.
     token: Option<String>,
-    /// It came from a cloud's own endpoint.
+    /// Whether the page came from a cloud provider's own endpoint.
     is_cloud: bool,
 }
 
-/// What a manifest records about an object: the text of its `source-version:` checksum, and the rest.
+/// What a manifest records about an object: the text of its `source-version:` checksum, and its listed time and weak
+/// ETag.
 fn describe(object: &ObjectMeta, is_cloud: bool) -> (String, Listed) {
     let etag = object.e_tag.as_deref().and_then(version::strong_etag);
     let listed = Listed {
@@ -69,9 +70,9 @@ fn describe(object: &ObjectMeta, is_cloud: bool) -> (String, Listed) {
     (etag.map_or_else(modified, Into::into), listed)
 }
 
-/// The directory in which every file that is pinned to a version has its path as its key: its URL, a space, and a digest of
-/// the endpoint. Two files with the same location, path, size, ETag and listed time have the same content.
-/// `None` if there is no such directory. Blocking.
+/// Identifies the bucket directory that holds all files that are pinned to a source version, each under its manifest
+/// path. The result is the directory's URL, a space, and a digest of the endpoint. Two files with the same location,
+/// path, size, ETag and listed time have the same content. `None` if there is no such directory. Blocking.
 pub(crate) fn bucket_location(manifest: &Manifest, sources: &Sources, allow: &AllowList) -> Option<String> {
     let files = manifest
         .files
@@ -113,7 +114,7 @@ pub(super) struct Object {
     url: Url,
     bucket: Url,
     pub(super) key: Path,
-    /// Written with a trailing `/`.
+    /// Whether the URL names a directory: its path is empty or ends with `/`.
     directory: bool,
     version: Option<String>,
 }
@@ -180,7 +181,7 @@ impl Object {
         })
     }
 
-    /// Makes the entry of an object, and adds its other facts to `tree`.
+    /// Builds the listing entry of an object, and adds its version metadata to `tree`.
     fn entry(&self, path: &str, (object, is_cloud): (&ObjectMeta, bool), tree: &mut Tree) -> Entry {
         let mut url = append(&self.bucket, object.location.as_ref().split('/'));
         if let Some(version) = &self.version {
@@ -253,7 +254,8 @@ impl Object {
         }
     }
 
-    /// `object_store` drops the trailing slash of a directory's key, which then looks like a file.
+    /// Removes directory markers from a listing. `object_store` drops the trailing slash of their keys, so they look
+    /// like files.
     async fn without_directories(
         &self,
         lister: &Lister<'_>,
@@ -273,9 +275,9 @@ impl Object {
             }
             match self.head(lister, &key).await {
                 Ok(_) => Ok(Some(entry)),
-                // A file with content that may not be read must fail the job, not go missing.
+                // Keep a non-empty file that may not be read, so that the job fails instead of silently omitting it.
                 Err(failure) if failure.is(Code::SourceForbidden) && entry.size_bytes > 0 => Ok(Some(entry)),
-                // That may also be an expired token, so it does not make a file a directory.
+                // This refusal may also mean an expired token, so it does not prove that the entry is a directory.
                 Err(failure) if failure.is(Code::SourceRefused) && !parents.contains(&entry.path) => {
                     Err(failure)
                 }
@@ -363,7 +365,8 @@ impl Backend for Object {
         };
         let mut entries = Vec::new();
         let single = match self.single(lister).await {
-            // Some stores describe a directory without the headers of an object. Only its content shows that it is one.
+            // Some stores describe a directory without the headers of an object. Treat the key as a directory only if
+            // there are objects below it.
             Err(failure) if failure.is(Code::SourceProtocol) && self.version.is_none() => {
                 entries = self.entries(lister, &mut filter, &mut tree).await?;
                 entries.first().map(|_| None).ok_or(failure)?

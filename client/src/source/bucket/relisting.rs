@@ -1,4 +1,4 @@
-//! Lists objects again during their download, to compare like with like.
+//! Lists objects again during their download, to detect changes by comparing one listing with another.
 //!
 //! Some stores report other ETags or times in their responses than in their listings. So only a listing can show that a listed
 //! object has changed.
@@ -14,9 +14,9 @@ use std::collections::BTreeMap;
 
 /// Listed objects of one bucket.
 pub(in crate::source) struct Relisting {
-    /// Any of them, for its bucket.
+    /// Any one of the objects. It identifies the bucket.
     object: Object,
-    /// By key. It is not empty.
+    /// The files, by object key. Never empty.
     files: BTreeMap<String, SourceFile>,
 }
 
@@ -45,7 +45,7 @@ impl Relisting {
         found
     }
 
-    /// One listing for all of the files that need a last request, if there are several. That saves a request for each.
+    /// If several files need a final request to confirm their version, replaces those requests with one listing.
     pub(in crate::source) fn instead_of_last_requests(files: &mut [SourceFile]) -> Option<Self> {
         let all = Self::of(files.iter().filter(|file| file.needs_last_request))
             .filter(|all| all.files.len() > 1)?;
@@ -67,7 +67,8 @@ impl Relisting {
                     Err(error) => error,
                 };
                 match retry.after(error, fetcher).await {
-                    // The credentials may allow only the one object, which was then listed by a response.
+                    // The credentials may allow only this one object. It was then listed from a response, so the
+                    // differing response proves a change.
                     Err(failure) if failure.is(Code::SourceForbidden) && files.len() == 1 => {
                         return Err(subject.differs_from_listing("it has another ETag or modification time"));
                     }
@@ -106,7 +107,7 @@ fn is_unchanged(file: &SourceFile, object: &ObjectMeta, is_cloud: bool) -> bool 
             .is_some_and(|then| !now.is_modified_since(then) && now.weak_etag == then.weak_etag)
 }
 
-/// The directory that has both keys, or the key itself if they are the same.
+/// The deepest directory that contains both keys, or the key itself if they are equal.
 fn common_prefix<'a>(first: &'a str, last: &str) -> &'a str {
     let mut directories = first.rmatch_indices('/').map(|(at, _)| &first[..=at]);
     match first == last {
@@ -122,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn several_keys_are_listed_by_their_directory() {
+    fn common_prefix_is_the_shared_directory_or_the_single_key() {
         assert_eq!(common_prefix("m/a", "m/a"), "m/a");
         assert_eq!(common_prefix("m/onnx/a", "m/onnx2/b"), "m/");
         assert_eq!(common_prefix("m/a", "n/a"), "");

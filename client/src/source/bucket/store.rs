@@ -42,12 +42,13 @@ struct Bucket {
     client: Client,
     /// The region that S3 has named, if the node's own was wrong.
     region: Option<String>,
-    /// Kept when the region changes: only the node's own region may have a route to STS.
+    /// The credential provider. It is kept when the region changes, because the node may reach STS only in its own
+    /// region.
     credentials: Option<AwsCredentialProvider>,
 }
 
 impl Object {
-    /// Makes one request, and follows the bucket to its region.
+    /// Makes one request, and repeats it in the bucket's region if S3 names another one.
     pub(super) async fn call<T, F: Future<Output = object_store::Result<T>>>(
         &self,
         fetcher: &Fetcher,
@@ -103,7 +104,7 @@ impl Object {
         Ok(bucket.client)
     }
 
-    /// `variables` replace the environment.
+    /// Builds a client for this bucket. If `variables` are given, they replace the environment.
     fn connect(
         &self,
         fetcher: &Fetcher,
@@ -170,8 +171,8 @@ impl Object {
     }
 }
 
-/// A builder with these variables, or else with the environment. Unknown names are ignored in both.
-/// `pattern`, such as `AWS_*`, matches their names.
+/// Creates a builder from `variables`, or else from the environment. Unknown names are ignored in both. `pattern`, such
+/// as `AWS_*`, matches the variables' names.
 fn configure<B: Default, K: FromStr>(
     variables: Option<&Variables>,
     pattern: &str,
@@ -205,7 +206,8 @@ fn virtual_host(builder: &AmazonS3Builder) -> Option<String> {
     value(AmazonS3ConfigKey::S3Endpoint).or_else(|| value(AmazonS3ConfigKey::Endpoint))
 }
 
-/// The virtual-hosted endpoint of this bucket. One that names another would serve that one's objects.
+/// The virtual-hosted endpoint of this bucket. Fails for an endpoint that names another bucket, because it would serve
+/// that bucket's objects.
 fn bucket_endpoint(endpoint: &str, bucket: &str) -> Result<String, String> {
     const PLACEHOLDER: &str = "{bucket}";
     let is_named = |url: Url| match url.path().trim_matches('/') {

@@ -31,9 +31,9 @@ const METADATA_HEADERS: [&str; 4] = [
     "metadata-flavor",
     "metadata",
 ];
-/// Outside a cloud, nothing responds to these requests.
+/// The timeout for a request to a metadata service. It is short, because outside a cloud nothing responds.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(3);
-/// Inside one, the service may not be ready when a pod starts.
+/// The pauses between attempts to reach a metadata service, which may not be ready when a pod starts.
 const METADATA_PAUSES: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(1)];
 const DIRECTORY_TYPES: [&str; 3] = [
     "application/x-directory",
@@ -49,7 +49,7 @@ pub(super) struct Transport {
     pub(super) timeout: Duration,
 }
 
-/// Marks a request for the bucket itself. `object_store` makes the others, to get credentials.
+/// Marks a request to the bucket itself, as opposed to those that `object_store` makes to get credentials.
 #[derive(Clone)]
 struct ToBucket;
 
@@ -59,7 +59,7 @@ pub(super) fn to_bucket() -> Extensions {
     extensions
 }
 
-/// Marks a response of a cloud's own endpoint.
+/// Marks a response from a cloud provider's own endpoint.
 #[derive(Clone)]
 struct FromCloud;
 
@@ -104,7 +104,7 @@ impl HttpService for Transport {
                     return Err(Failure::LoginRefused(refused).into());
                 }
                 (Err(_), Some(pause)) => tokio::time::sleep(pause).await,
-                // A machine without a role, or in another cloud, gets other statuses.
+                // Only these statuses mean a refused login. A machine without a role, or in another cloud, gets others.
                 (Err(Failure::LoginRefused(refused)), None)
                     if matches!(refused.refusal.status, 401 | 403) =>
                 {
@@ -181,8 +181,8 @@ fn is_directory(headers: &HeaderMap) -> bool {
         || header(headers, "x-ms-meta-hdi_isfolder").eq_ignore_ascii_case("true")
 }
 
-/// Accepts a page of a listing only if it has a token or says that it is the last. `object_store` takes any other document,
-/// even an error page, for an empty last page.
+/// Accepts a page of a listing only if it has a continuation token or says that it is the last. `object_store` would
+/// treat any other document, even an error page, as an empty last page.
 fn check_page(body: &[u8]) -> Result<(), Failure> {
     #[derive(Default, Deserialize)]
     #[serde(rename_all = "PascalCase")]
@@ -215,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_needs_a_token_or_must_say_that_it_is_the_last() {
+    fn listing_page_needs_a_continuation_token_or_a_last_page_marker() {
         let listing = |inner: &str| {
             format!("<ListBucketResult xmlns=\"x\">{inner}<Contents/><Contents/></ListBucketResult>")
         };

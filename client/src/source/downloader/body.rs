@@ -1,4 +1,4 @@
-//! The body of an answer, read in pieces of known length, never further than wanted.
+//! Reads the body of a response in pieces of known length, and never further than requested.
 
 use super::lag::Lag;
 use crate::{
@@ -18,14 +18,14 @@ pub(super) struct Body {
     answer: Response,
     /// The bytes of the file that a 206 response contains.
     pub(super) range: Option<std::ops::Range<u64>>,
-    /// Received, not yet taken.
+    /// Bytes that were received but not yet consumed.
     rest: Bytes,
     received: u64,
     marks_its_end: bool,
     ended: bool,
     /// The connection broke, as opposed to stalling.
     pub(super) is_cut: bool,
-    /// Waited for since the floor was reached last, and what came meanwhile.
+    /// The time spent waiting since the last `floor_bytes` were received, and the bytes received in that time.
     waited: Duration,
     meanwhile_bytes: u64,
     started: Instant,
@@ -64,12 +64,12 @@ impl Body {
         self.is_replaceable && self.lag.is_lagging()
     }
 
-    /// Whether the server itself said that there is no more.
+    /// Whether the transfer encoding marked the end of the body, so that it cannot have been cut off.
     pub(super) fn ended_properly(&self) -> bool {
         self.ended && self.marks_its_end
     }
 
-    /// The next bytes; none at the end. `rest` is empty before.
+    /// Receives the next bytes into `rest`, which must be empty. Returns `false` at the end of the body.
     async fn next(&mut self) -> Result<bool, RequestError> {
         let (context, limit) = (&*self.context, self.context.config.no_progress_timeout);
         loop {
@@ -78,7 +78,7 @@ impl Body {
                     "it is far slower than the other connections",
                 ));
             }
-            // What this node does between two pieces is not the source's time.
+            // Count only the time spent waiting for the source, not this node's work between two pieces.
             let left = limit.saturating_sub(self.waited);
             let began = Instant::now();
             let piece = tokio::time::timeout(left, self.answer.chunk()).await;
@@ -114,7 +114,7 @@ impl Body {
             if !chunk.is_empty() {
                 let len = chunk.len() as u64;
                 self.received += len;
-                // While it yields to a higher rank, a slow response does not indicate a bad path.
+                // While the download yields to a higher-ranked transfer, a slow response does not indicate a bad path.
                 if context.flow.max_request_bytes() != Some(0) {
                     self.lag.record(len, began.elapsed(), &context.connections);
                 }
@@ -123,7 +123,7 @@ impl Body {
                     (self.waited, self.meanwhile_bytes) = (Duration::ZERO, 0);
                 }
                 context.add_fetched(len);
-                // It is here already; the next piece comes later for it.
+                // This piece has already arrived, so the rate limit delays the next one instead.
                 context.config.download.wait(len).await;
                 context.connections.received(len);
                 context.flow.received(len);
@@ -154,7 +154,7 @@ impl Body {
         Ok(())
     }
 
-    /// Passes over bytes that are held already.
+    /// Skips `len` bytes that the copy already holds.
     pub(super) async fn skip(&mut self, mut len: u64) -> Result<(), RequestError> {
         while len > 0 {
             self.more().await?;
@@ -166,7 +166,7 @@ impl Body {
         Ok(())
     }
 
-    /// Everything wanted was taken: there must be nothing more.
+    /// Checks that the body ends here, after all wanted bytes were read.
     pub(super) async fn end(&mut self, file: &SourceFile) -> Result<(), RequestError> {
         self.is_replaceable = false;
         if self.rest.is_empty() && !self.next().await? {

@@ -20,7 +20,7 @@ use std::ops::Range;
 /// Where a file's ranges are requested.
 #[async_trait]
 pub(in crate::source) trait Endpoint: Sync {
-    /// Sends a request. If it has a `range`, `headers` contain that too.
+    /// Sends a request. If there is a `range`, `headers` already contain its `Range` header.
     async fn send(
         &self,
         fetcher: &Fetcher,
@@ -34,7 +34,8 @@ pub(in crate::source) trait Endpoint: Sync {
         false
     }
 
-    /// Lists the file again, and fails if it has changed. `None` if its responses can show that.
+    /// Lists the file again, and fails if it has changed. `None` if the endpoint's responses are enough to detect a
+    /// change.
     fn list_again<'a>(
         &self,
         _: &'a Context,

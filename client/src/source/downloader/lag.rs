@@ -3,16 +3,17 @@
 use crate::{progress, source::connections::Connections};
 use std::time::Duration;
 
-/// One slow window may be a pause of the whole source.
+/// The number of consecutive slow windows that mark a response as lagging. A single one may be a pause of the whole
+/// source.
 const SLOW_WINDOWS: u32 = 2;
 
 /// The rate of one response.
 #[derive(Default)]
 pub(super) struct Lag {
-    /// In the current window.
+    /// The bytes received in the current window.
     bytes: u64,
     waited: Duration,
-    /// Consecutive windows in which it lagged.
+    /// The number of consecutive windows in which the response was slow.
     slow_windows: u32,
 }
 

@@ -1,10 +1,10 @@
 //! Downloads a file from a web server, a hub, a bucket or a registry.
 //!
-//! The first request asks for the first missing range. If the server honours it, the rest of the file is
-//! fetched in ranges, several at once, each under the condition that the file is still the same version
-//! (`If-Match`, else `If-Unmodified-Since`); after a cut the rest of a range is asked for from the last
-//! block boundary. If the server answers with the whole file, that very answer is read from its start, as a
-//! single stream; after a cut such a file begins anew, a bounded number of times.
+//! The first request asks for the first missing range. If the server honors it, the rest of the file is fetched in
+//! concurrent ranges, each on condition that the file is still the same version (`If-Match`, or else
+//! `If-Unmodified-Since`). An interrupted range resumes at the last block boundary. If the server responds with the
+//! whole file instead, that response is read as a single stream. An interrupted stream restarts from the beginning, a
+//! bounded number of times.
 //!
 //! If a checksum or seal will verify the file, requests are unconditional: mirrors may disagree on the ETag. If
 //! nothing will, every range must show the ETag and time of the first response. Where responses cannot show that, the whole
@@ -42,14 +42,15 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// Most requests for one block, from a server that sends shorter ranges than requested.
+/// The maximum number of requests for one block, from a server that sends shorter ranges than requested.
 const MAX_REQUESTS_PER_BLOCK: usize = 1024;
-/// The end of a cut response is requested again and compared, because a failing server can append an error page.
+/// This many bytes at the end of an interrupted response are requested again and compared, because a failing server can
+/// append an error page.
 const CUT_TAIL_BYTES: usize = 4 << 10;
 /// How often one block's lagging request is replaced. After that, the whole source has probably slowed down.
 const MAX_REPLACEMENTS: u32 = 3;
 
-/// Fetches what is missing of one file.
+/// Fetches the missing blocks of one file.
 pub(super) async fn fetch(
     context: &Arc<Context>,
     file: &Arc<SourceFile>,
@@ -122,7 +123,7 @@ fn parts(context: &Context, file: &SourceFile, endpoint: &dyn Endpoint) -> VecDe
     parts
 }
 
-/// One file under way.
+/// The download of one file.
 struct Transfer<'a> {
     context: &'a Arc<Context>,
     file: &'a Arc<SourceFile>,
@@ -131,19 +132,19 @@ struct Transfer<'a> {
     line: &'a Line,
     /// Version and strong validator of the first response. A leaf lock.
     version: Mutex<Option<(Version, Option<String>)>>,
-    /// Some servers refuse their own ETag. Each response's validator still shows a change.
+    /// Set if the server rejects its own ETag as a precondition. Each response's validator still reveals a change.
     refuses_conditions: AtomicBool,
-    /// Two responses have differed although the file may be the same, as those of mirrors do.
+    /// Set if two responses had different validators although the file may be the same, as happens with mirrors.
     is_unstable: AtomicBool,
-    /// What nobody has begun yet. A leaf lock.
+    /// The parts that no connection has started yet. A leaf lock.
     queue: Mutex<VecDeque<Range<u32>>>,
 }
 
-/// How a server answers a request for a range.
+/// The outcome of a range request.
 enum Ranged {
-    /// With the range; it was read to its end.
+    /// The server sent the range, and it was read to its end.
     Done,
-    /// With the whole file, of which nothing was read yet; or with a range that is of no use.
+    /// The server sent the whole file, which is still unread in this response, or (`None`) an unusable range.
     Refused(Option<Response>),
 }
 
@@ -154,7 +155,7 @@ enum Opened {
     Refused(Option<Response>),
 }
 
-/// Waits for the write in progress, if any, after which `end` is the first block that is not written.
+/// Waits for the write in progress, if any, and then sets `next`, the first unwritten block, to `end`.
 async fn finish_write(writing: &mut Option<Writing>, next: &mut u32, end: u32) -> Result<(), TaskFailure> {
     if let Some(write) = writing.take() {
         write.done().await?;
@@ -185,7 +186,7 @@ impl Transfer<'_> {
             self.refuses_conditions.store(true, Relaxed);
             response = get(HeaderMap::new()).await?;
         }
-        // A seal judges the bytes, which stay the same when an object is copied onto itself.
+        // Under a seal, only the bytes matter. Copying an object onto itself changes its version but not its bytes.
         if !self.context.sealed && response.status().is_success() {
             self.check_listing(&Version::of(&response)).await?;
         }
@@ -198,7 +199,8 @@ impl Transfer<'_> {
             return Ok(());
         };
         let first = self.version.lock().as_ref().map(|(first, _)| first.clone());
-        // Several seeds cannot compare their responses with each other, so the main seed takes such an object alone.
+        // Seeds cannot compare their responses with each other, so an extra seed fails and leaves such an object to the
+        // main seed.
         match self
             .endpoint
             .list_again(self.context, self.file)
@@ -210,7 +212,8 @@ impl Transfer<'_> {
         }
     }
 
-    /// Checks for a change after the last byte, if the file needs that. Responses that differ from the listing may hide one.
+    /// After the last byte, checks again that the file is unchanged, if it needs that. If the responses differed from
+    /// the listing, they may hide a change, so the file is listed again.
     async fn finish(&self) -> Result<(), TaskFailure> {
         let first = self.version.lock().as_ref().map(|(first, _)| first.clone());
         let differs = first.is_some_and(|first| first.differs_from_manifest(self.file).is_some());
@@ -245,7 +248,8 @@ impl Transfer<'_> {
         }
     }
 
-    /// Finds out whether ranges are honoured, and goes on accordingly.
+    /// Requests the first part, which shows whether the server honors ranges. Then continues with ranges or with a
+    /// single stream.
     async fn lead(&self, first: Range<u32>, known: watch::Sender<bool>) -> Result<(), TaskFailure> {
         match self.part(first, Some(&known)).await? {
             Ranged::Done => self.work().await,
@@ -256,10 +260,10 @@ impl Transfer<'_> {
         }
     }
 
-    /// Takes part once ranges are known to be honoured.
+    /// Fetches parts from the queue, once the server is known to honor ranges.
     async fn help(&self, mut ranges: watch::Receiver<bool>) -> Result<(), TaskFailure> {
         if ranges.wait_for(|honoured| *honoured).await.is_err() {
-            // The first request reads the file by itself, or has failed.
+            // The first request has failed, or is reading the whole file as a single stream.
             return Ok(());
         }
         self.work().await
@@ -275,7 +279,8 @@ impl Transfer<'_> {
         Ok(())
     }
 
-    /// Fetches a run of blocks, with retries. `known`: ranges are not known to be honoured yet.
+    /// Fetches a run of blocks, with retries. `known` is given for the first part, and is set once the server has
+    /// honored a range.
     async fn part(
         &self,
         part: Range<u32>,
@@ -289,7 +294,7 @@ impl Transfer<'_> {
             let result = self
                 .part_once(&mut next, end, &slot, known, replacements < MAX_REPLACEMENTS)
                 .await;
-            // Queueing again would put the rest of this part behind all later ones.
+            // Keep the slot, because queueing again would put the rest of this part behind all later parts.
             kept = result.is_ok().then_some(slot);
             if next > before {
                 replacements = 0;
@@ -304,7 +309,7 @@ impl Transfer<'_> {
         }
     }
 
-    /// Waits until it may request the start of `blocks`, and returns the request's slot and end.
+    /// Waits until the start of `blocks` may be requested. Returns the request's slot, and the block at which it ends.
     ///
     /// Ranges yield to a higher rank only here, between requests and without a slot. Closing a response would discard
     /// what is in its socket, and pausing it would hide those bytes from the measurement of the link.
@@ -340,7 +345,8 @@ impl Transfer<'_> {
         (slot, end)
     }
 
-    /// One request for blocks `next..end`; `next` moves with what was written. `None` if it was abandoned for lagging.
+    /// Makes one request for blocks `next..end`, and advances `next` as they are written. `None` if the request was
+    /// abandoned for lagging.
     async fn part_once(
         &self,
         next: &mut u32,
@@ -397,7 +403,8 @@ impl Transfer<'_> {
         };
         self.file.check_size(content.total)?;
         self.same_version(&answer).await?;
-        // One stream, read to its end, shows the size and is of one version.
+        // If the total size is unknown, or responses cannot be matched to one version, read the file as a single
+        // stream.
         if !honoured && (content.total.is_none() || self.needs_one_response()) {
             return Ok(Opened::Refused(None));
         }
@@ -544,9 +551,8 @@ impl Transfer<'_> {
         Ok(())
     }
 
-    /// Reads the blocks that `body` comes to next and writes them, one being written while the next arrives.
-    /// `next` moves to the first one that is not written. The file's (or range's) last block is written only
-    /// after the body has ended where it should.
+    /// Reads `blocks` from `body` and writes them, each while the next one arrives. Advances `next` to the first
+    /// unwritten block. The last block of the file or range is written only after the body has ended where it should.
     async fn read(
         &self,
         body: &mut Body,
@@ -580,7 +586,7 @@ impl Transfer<'_> {
             }
             finish_write(&mut writing, next, block).await?;
             if let Err(error) = read {
-                // These bytes will have to come again.
+                // These bytes will have to be fetched again.
                 self.context.counters.add_refetched(buffer.bytes.len() as u64);
                 return Err(if whole { self.too_short(body, error) } else { error });
             }
@@ -589,7 +595,8 @@ impl Transfer<'_> {
         Ok(finish_write(&mut writing, next, blocks.end).await?)
     }
 
-    /// A body in chunked encoding that ended properly, but early, was not cut: the file is shorter.
+    /// Turns the error into a size mismatch if a chunked body ended cleanly but early, because the file is then really
+    /// shorter.
     fn too_short(&self, body: &Body, error: RequestError) -> RequestError {
         match error {
             RequestError::Transient { .. } if body.ended_properly() => self
@@ -616,7 +623,8 @@ impl Transfer<'_> {
             .count()
     }
 
-    /// Whether nothing could show that two responses belong to the same version.
+    /// Whether the file must come from a single response, because no checksum or validator could show that two
+    /// responses have the same version.
     fn needs_one_response(&self) -> bool {
         !self.context.can_verify(self.file)
             && self
@@ -660,7 +668,7 @@ impl Transfer<'_> {
         }
     }
 
-    /// Compressed bytes are not the file's.
+    /// Fails if the response is compressed, because its bytes would then not be the file's.
     fn identity(&self, answer: &Response) -> Result<(), TaskFailure> {
         match compression(&self.file.path, answer.headers()) {
             Some(coding) => {

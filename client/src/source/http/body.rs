@@ -39,7 +39,7 @@ mod tests {
     use futures_util::{StreamExt, stream};
 
     #[tokio::test(start_paused = true)]
-    async fn slow_page_arrives_but_a_trickle_ends() {
+    async fn read_all_accepts_a_slow_page_but_times_out_below_the_minimum_rate() {
         for (bytes_per_s, expected) in [(4096, Some(409_600)), (100, None)] {
             let pieces = stream::iter(0..100).then(move |_| async move {
                 tokio::time::sleep(Duration::from_secs(1)).await;

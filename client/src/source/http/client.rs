@@ -29,12 +29,12 @@ const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const HOST: Range<Position> = Position::BeforeHost..Position::AfterPort;
 const ADD_AUTHORITY: &str = "add its CA to the system's certificates, or to SSL_CERT_FILE";
 
-/// Follows no redirects, and sends no cookies and no referrer.
+/// An HTTP client that follows no redirects, and sends no cookies and no referrer.
 #[derive(Clone, Debug)]
 pub(in crate::source) struct Client {
     pub(super) http: reqwest::Client,
     settings: Arc<Settings>,
-    /// Why the configured authorities are not trusted. Certificate errors quote it.
+    /// Why the configured CA bundle could not be used, if so. Certificate errors quote it.
     bundle_error: Option<String>,
 }
 
@@ -66,8 +66,8 @@ impl Client {
         })
     }
 
-    /// A client that also trusts the authorities in the PEM file that `variable` names. The system's may be enough, so an
-    /// unusable file is no error.
+    /// A client that also trusts the CAs in the PEM file at `path`, which `variable` names. An unusable file is not an
+    /// error, because the system's CAs may be enough.
     pub(in crate::source) fn trusting(&self, variable: &str, path: &str) -> Self {
         let build = || -> Result<Self, Box<dyn Error>> {
             let authorities =
@@ -109,7 +109,7 @@ impl Client {
             .pool_max_idle_per_host(settings.max_idle);
         let http = match tls {
             Some(config) => builder.tls_backend_preconfigured(config),
-            // A node without any authority can still use plain HTTP.
+            // A node without any trusted CA can still use plain HTTP.
             None => builder.tls_certs_only([]),
         };
         Ok(Self {
@@ -119,7 +119,8 @@ impl Client {
         })
     }
 
-    /// `timeout` is for the response's headers. A range has status 206, even if the server has sent it as 200.
+    /// Sends a request. `timeout` limits the wait for the response's headers. A range response gets status 206, even if
+    /// the server sent it as 200.
     pub(in crate::source) async fn send(
         &self,
         request: Request,
@@ -163,7 +164,7 @@ pub(in crate::source) struct ConnectionError {
 
 #[derive(Debug, PartialEq)]
 enum Kind {
-    /// With the remedy.
+    /// The server's certificate is not trusted. Holds the remedy to suggest.
     Untrusted(&'static str),
     NotTls,
     RedirectRefused,

@@ -1,4 +1,4 @@
-//! One request to a source, redirects included, and what its failure means.
+//! Makes one request to a source, follows its redirects, and classifies its failure.
 
 use super::{
     Client, ConnectionError,
@@ -32,22 +32,23 @@ use std::{
 use tokio::{sync::OnceCell, time::Instant};
 use url::Url;
 
-/// The least pause before a request that a hub has asked to repeat.
+/// The shortest pause before a request that a hub has asked the client to repeat.
 const MIN_REPEAT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Makes the requests of one download or listing.
 ///
-/// It sends credentials only to the origin that they are for, and refuses a redirect to a URL that holds credentials.
-/// A proxy resolves names itself, so its rules decide where they may lead.
+/// It sends credentials only to the origin that they are for, and refuses a redirect to a URL that holds credentials. A
+/// proxy resolves names itself, so behind one, the proxy's rules decide which addresses are reachable.
 pub(in crate::source) struct Fetcher {
     pub(in crate::source) client: Client,
     /// See [`Self::state`]. A leaf lock.
     states: Mutex<Extensions>,
     resolver: Resolver,
-    /// Of the origins that have redirected, so that hundreds of files cost one name lookup. A leaf lock.
+    /// The address scope of each origin that has redirected, cached so that hundreds of files cost one name lookup. A
+    /// leaf lock.
     scopes: Mutex<HashMap<String, Arc<OnceCell<Scope>>>>,
     pub(in crate::source) allow: AllowList,
-    /// Of the task that it works for, if any.
+    /// Where the task that uses this fetcher, if any, records what it is waiting for.
     pub(in crate::source) activity: std::sync::Arc<crate::activity::Activity>,
     /// The timeout for a response's headers.
     pub(in crate::source) head_timeout: Duration,
@@ -83,7 +84,8 @@ impl Fetcher {
         })
     }
 
-    /// What a kind of source keeps between its requests, such as a login. It ends with this download or listing.
+    /// The state that a kind of source keeps between its requests, such as a login. It lasts for this download or
+    /// listing.
     pub(in crate::source) fn state<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
         self.states.lock().get_or_insert_default::<Arc<T>>().clone()
     }
@@ -134,7 +136,8 @@ impl Fetcher {
         headers: &HeaderMap,
     ) -> Result<Response, RequestError> {
         let whole = format!("bytes=0-{}", file.size_bytes.wrapping_sub(1));
-        // The hub's link may be valid only for the Range that it was requested with.
+        // The hub's link may be valid only for the `Range` that it was requested with, so get one that serves any
+        // range.
         let needs_link =
             target.service == Service::Hub && headers.get(RANGE).is_some_and(|range| *range != whole);
         let link = match needs_link {
@@ -225,7 +228,8 @@ impl Fetcher {
         let mut headers = headers.clone();
         headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
         if is_hub {
-            // Another cluster's hub endpoint may be hashing or pulling. It then asks to be asked again in time (RFC 7240).
+            // Another cluster's hub endpoint may be busy hashing or pulling. This header makes it ask for a retry
+            // before our timeout (RFC 7240).
             let wait = format!("wait={}", self.head_timeout.as_secs() / 2);
             headers.insert("prefer", wait.parse().expect("digits"));
         }
@@ -240,7 +244,7 @@ impl Fetcher {
                 && request.headers().get(AUTHORIZATION) == crate::source::authorization::bearer("").as_ref();
             let response = self.client.send(request, self.head_timeout).await;
             let response = response.map_err(|error| broken(file, target, &error))?;
-            // The file may be in the middle of a rewrite.
+            // The token file may be empty because it is being rewritten.
             if is_token_empty && response.status() == StatusCode::UNAUTHORIZED {
                 return Err(RequestError::transient(
                     "it needs a token, and the file in HF_TOKEN_PATH is empty",
@@ -281,11 +285,13 @@ impl Fetcher {
         let mut next = next.ok_or_else(|| protocol(file, "redirects without saying where to"))?;
         next.set_fragment(None);
         tracing::debug!(file = %file.path, from = %redact(from), to = %redact(&next), "redirected");
-        // What the node may read by name can belong to any team. Other places follow the rules below.
+        // A URL on the allow list can belong to any team, so check the token's scope. Other URLs follow the rules
+        // below.
         if target.service == Service::Web && self.allow.allows_url(&next) {
             self.allow.check_scope(&file.path, next.as_str())?;
         }
-        // The hub redirects a repository that has moved, and the node's token may open the new one too.
+        // The hub redirects to a repository that has moved. The node's token may have access to that one too, so check
+        // the scope again.
         if target.service == Service::Hub
             && target.is_origin(&next)
             && let Some((start, _)) = next.path().split_once("/resolve/")
@@ -305,7 +311,8 @@ impl Fetcher {
         Ok(Some(next))
     }
 
-    /// Fails unless a request that began at `origin` may go on from `from` to `to`. `how` says what leads there.
+    /// Fails unless a request that began at `origin` may continue from `from` to `to`. `how` describes that step for
+    /// the error message.
     pub(in crate::source) async fn may_lead(
         &self,
         file: &SourceFile,
@@ -331,8 +338,8 @@ impl Fetcher {
         })
     }
 
-    /// The rules for a redirect to a place that the allow list does not name. Signed URLs of other hosts are
-    /// the norm, so that the host itself is not compared.
+    /// Checks a redirect to a URL that is not on the allow list. The host may differ, because redirects to signed URLs
+    /// on other hosts are common.
     fn check_redirect(&self, from: &Url, to: &Url, origin: Scope) -> Result<(), &'static str> {
         match (from.scheme(), to.scheme()) {
             (_, "https") | ("http", "http") => {}
@@ -379,7 +386,7 @@ pub(super) fn rate_limited(file: &SourceFile, why: &str, when: &str) -> TaskFail
     TaskFailure::transient(Code::SourceRateLimited, message)
 }
 
-/// The server has violated the protocol.
+/// The failure for a server that has violated the protocol.
 pub(in crate::source) fn protocol(file: &SourceFile, what: impl std::fmt::Display) -> TaskFailure {
     let message = format!("{file} {what}: it cannot be read from this server or through this proxy");
     TaskFailure::fatal(Code::SourceProtocol, message)
@@ -441,9 +448,9 @@ mod tests {
     use super::*;
     use crate::source::Location;
 
-    /// The verdict of the resolver must come through all the layers of the HTTP client.
+    /// The resolver's refusal must be recognized through all layers of the HTTP client.
     #[tokio::test]
-    async fn a_name_with_addresses_of_this_machine_is_refused_when_a_redirect_led_to_it() {
+    async fn redirect_from_a_public_server_to_a_local_address_is_refused() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = Url::parse(&format!(
             "http://localhost:{}/f",

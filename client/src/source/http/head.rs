@@ -9,9 +9,9 @@ use std::time::{Duration, SystemTime};
 /// A `Content-Range: bytes …` header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::source) struct ContentRange {
-    /// First and last byte; none in `bytes */total`.
+    /// The first and last byte, or `None` for `bytes */total`.
     pub(in crate::source) range: Option<(u64, u64)>,
-    /// None for `*`.
+    /// The file's size in bytes, or `None` for `*`.
     pub(in crate::source) total: Option<u64>,
 }
 
@@ -41,7 +41,7 @@ impl ContentRange {
     }
 }
 
-/// Digits only: `parse` alone would take a sign.
+/// Parses a number that has only digits. `parse` alone would accept a sign.
 fn number(text: &str) -> Option<u64> {
     text.bytes()
         .all(|b| b.is_ascii_digit())
@@ -68,7 +68,7 @@ pub(super) fn correct_range_status(response: Response) -> Response {
     partial.expect("the parts are those of a response").into()
 }
 
-/// `Retry-After`, in seconds or as a date; none if it is absent or makes no sense.
+/// Parses `Retry-After`, in seconds or as a date. `None` if it is absent or invalid.
 pub(super) fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     let text = headers.get(reqwest::header::RETRY_AFTER)?.to_str().ok()?.trim();
     let date = httpdate::parse_http_date(text).ok();
@@ -93,8 +93,8 @@ pub(super) fn rate_limit_reset(headers: &HeaderMap) -> Option<Duration> {
     resets.max().map(Duration::from_secs)
 }
 
-/// The compression that keeps a download of this path from being the file that was uploaded. Stores also return labels that
-/// change nothing, such as `aws-chunked`.
+/// The content encoding, if any, that makes a download of this path differ from the uploaded file. Labels that change
+/// nothing, such as `aws-chunked`, are ignored.
 pub(in crate::source) fn compression(path: &str, headers: &HeaderMap) -> Option<&'static str> {
     /// Content codings, and the extensions of files that are compressed in that way.
     const COMPRESSIONS: [(&str, &[&str]); 5] = [
@@ -115,9 +115,9 @@ pub(in crate::source) fn compression(path: &str, headers: &HeaderMap) -> Option<
         codings.any(|word| word.trim_start_matches("x-") == coding)
     };
     let is_in_the_way = |(coding, extensions): &(&str, &[&str])| match has("content-encoding", coding) {
-        // Some tools label a compressed file in this way. It arrives as it was uploaded.
+        // Some tools set this header on a file that is itself compressed. Such a file arrives as it was uploaded.
         true => !extensions.iter().any(|extension| path.ends_with(extension)),
-        // GCS then decompresses it, and serves neither ranges nor the listed size.
+        // GCS decompresses an object that is stored with this encoding, and serves neither ranges nor the listed size.
         false => has("x-goog-stored-content-encoding", coding),
     };
     COMPRESSIONS
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn content_ranges() {
+    fn content_range_parses_valid_forms_and_rejects_malformed_ones() {
         let parse = ContentRange::parse;
         assert_eq!(
             parse("bytes 0-9/10"),
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn retry_after_forms() {
+    fn retry_after_accepts_seconds_and_dates() {
         let now = httpdate::parse_http_date("Sun, 06 Nov 1994 08:49:37 GMT").unwrap();
         let wait = |v| retry_after(&headers(&[("retry-after", v)]), now);
         assert_eq!(wait("120"), Some(Duration::from_secs(120)));
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_compression_that_changes_the_file_counts() {
+    fn only_encodings_that_change_the_bytes_count_as_compression() {
         for (path, name, value, expected) in [
             ("a.json", "content-encoding", "gzip", Some("gzip")),
             ("a.json", "content-encoding", "aws-chunked, X-GZIP", Some("gzip")),

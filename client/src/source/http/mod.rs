@@ -1,8 +1,8 @@
 //! The HTTP client for all remote sources.
 //!
-//! Redirects: at most ten; from https only to https; to other hosts (signed URLs of storage services are the
-//! norm), but never from a public server to an address of this machine or of a private network, and never to a
-//! link-local address; see [`scope`]. A place that the allow list names may always be redirected to.
+//! A request follows at most ten redirects, and never from https to http. They may lead to other hosts, as signed URLs
+//! of storage services do. They may never lead from a public server to this machine or a private network, or to a
+//! link-local address; see [`scope`]. A redirect to a URL on the allow list is always followed.
 
 mod body;
 mod client;

@@ -54,7 +54,7 @@ impl Proxies {
             &self.http
         };
         let applies = |proxy: &Url| {
-            // The library knows neither ports, nor that `*` also covers IP addresses.
+            // The library's `NO_PROXY` matcher supports neither ports nor `*` for IP addresses, so handle both here.
             let port = url.port_or_known_default()?;
             let hosts = Vec::from_iter(
                 self.exceptions
@@ -81,7 +81,7 @@ fn parse(proxy: &str) -> Result<Url, url::ParseError> {
     }
 }
 
-/// An entry of `NO_PROXY` without its port. `None` if that is another port.
+/// An entry of `NO_PROXY` without its port. `None` if the entry names a different port.
 fn host_at(entry: &str, port: u16) -> Option<&str> {
     let host = match entry.rsplit_once(':') {
         Some((host, own_port)) if !host.contains(':') || host.ends_with(']') => {
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn exceptions_take_ports_and_a_wildcard() {
+    fn no_proxy_entries_support_ports_and_wildcards() {
         for (exceptions, url, is_direct) in [
             ("", "https://store.example/a", false),
             ("*", "http://10.0.0.1/a", true),

@@ -1,4 +1,4 @@
-//! Reads an error response of any service: who refused, in which words, and whether that will pass.
+//! Parses an error response of any service: who refused, with which message, and whether the error is temporary.
 //!
 //! Servers echo keys, signed URLs and account names in their errors. So only words that look like prose are quoted, and
 //! none that the request sent as a credential.
@@ -40,17 +40,17 @@ const PASSING_CODES: [&str; 8] = [
     "ThrottlingException",
 ];
 
-/// An extension of each response other than a range.
+/// Details of the request, attached as an extension to every response except a successful range.
 #[derive(Clone, Default)]
 pub(super) struct Exchange {
     /// The host, and the proxy if there is one.
     pub(super) peer: String,
     pub(super) secrets: Vec<String>,
-    /// A scoped token asked, so the server's free text, which may be about another team, is left out.
+    /// Whether a scoped token made the request. The server's free text may be about another team, and is then left out.
     pub(super) is_scoped: bool,
 }
 
-/// The credentials in a request that may be ordinary words.
+/// Collects a request's credentials, so that they are redacted even if they look like ordinary words.
 pub(super) fn secrets(url: &Url, authorization: Option<&HeaderValue>, proxy: Option<&Url>) -> Vec<String> {
     const MIN_QUERY_SECRET_BYTES: usize = 6;
     let token = authorization.and_then(|value| value.to_str().ok()?.rsplit(' ').next());
@@ -72,7 +72,7 @@ pub(super) fn secrets(url: &Url, authorization: Option<&HeaderValue>, proxy: Opt
 #[derive(Debug)]
 pub(in crate::source) struct Refused {
     pub(in crate::source) headers: HeaderMap,
-    /// The service's own, such as `NoSuchBucket`, or empty. It is for decisions, and must not be shown.
+    /// The service's error code, such as `NoSuchBucket`, or empty. It is only for decisions, and must not be shown.
     pub(in crate::source) code: String,
     /// The region that S3 names for the bucket.
     pub(in crate::source) region: Option<String>,
@@ -80,7 +80,7 @@ pub(in crate::source) struct Refused {
 }
 
 impl Refused {
-    /// `role` is what the server is to the user, such as "the hub".
+    /// Reads an error response. `role` names the server in messages, such as "the hub".
     pub(in crate::source) async fn read(mut response: Response, role: &str) -> Self {
         let exchange = response.extensions_mut().remove::<Exchange>().unwrap_or_default();
         let (status, headers) = (response.status(), response.headers().clone());
@@ -133,7 +133,8 @@ impl Refused {
         }
     }
 
-    /// A retry if the refusal will pass, and otherwise a failure with this code. `advice` may be empty.
+    /// Returns a transient error if the refusal is temporary, and otherwise a final failure with this code. `advice`
+    /// may be empty.
     pub(in crate::source) fn request_error(
         &self,
         file: &SourceFile,
@@ -179,7 +180,7 @@ fn is_prose(word: &str) -> bool {
             (counts, len) if counts.iter().sum::<usize>() != len => false,
             ([0, 0, _], len) => len <= 6,
             ([0, ..], len) => len <= 12,
-            // Half of the letters of a random key are capitals.
+            // Reject random keys, in which about half of the letters are capitals.
             ([_, capitals, 0], len) => capitals <= 3 + len / 8,
             (_, len) => len <= 3,
         }
@@ -233,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn words_of_each_service_are_quoted() {
+    fn error_message_is_quoted_from_text_json_and_xml_bodies() {
         for (body, expected) in [
             ("", ""),
             (
@@ -293,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn secret_within_a_code_is_omitted_but_changes_no_decision() {
+    fn error_code_containing_a_secret_is_hidden_but_still_decides_the_retry() {
         let exchange = Exchange {
             secrets: vec!["Down".into()],
             ..Exchange::default()
@@ -310,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn refusal_passes_if_the_sdk_would_retry_it() {
+    fn refusal_is_temporary_if_the_aws_sdk_would_retry_it() {
         for (status, code, expected) in [
             (429, "", Some(45)),
             (400, "InvalidIdentityToken", Some(45)),

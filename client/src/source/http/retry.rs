@@ -10,7 +10,7 @@ use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 use mooncake_proto::{api::WaitReason, failure::Code};
 use std::time::Duration;
 
-/// The retries of one request, until something was verified.
+/// The retry state of one request. It is reset whenever the request makes progress.
 pub(in crate::source) struct Retry<'a> {
     file: &'a SourceFile,
     config: &'a SourceConfig,
@@ -28,13 +28,14 @@ impl<'a> Retry<'a> {
         }
     }
 
-    /// Something was verified: begins anew.
+    /// Resets the failure count and the delays, after the request has made progress.
     pub(in crate::source) fn progress(&mut self) {
         self.failures = 0;
         self.delays = delays(self.config);
     }
 
-    /// Makes the next failure final, once the listing's requests together have failed as often as one may.
+    /// Makes the next failure final. A listing calls this once its requests together have used up one request's
+    /// retries.
     pub(in crate::source) fn exhaust(&mut self) {
         self.failures += self.delays.by_ref().count() as u32;
     }
@@ -72,7 +73,7 @@ impl<'a> Retry<'a> {
         Ok(())
     }
 
-    /// How long to wait before the next try, or the end.
+    /// Counts a failure. Returns the delay before the next attempt, or an error if no retries are left.
     fn failed(&mut self, why: &str, is_rate_limit: bool) -> Result<Duration, TaskFailure> {
         self.failures += 1;
         let delay = self.delays.next();

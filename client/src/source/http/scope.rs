@@ -14,10 +14,10 @@ use std::{
     sync::Arc,
 };
 
-/// Most names that redirects of one acquisition may lead to.
+/// The maximum number of host names that the redirects of one download may lead to.
 const MAX_NAMES: usize = 1024;
 
-/// How far an address is reached from, narrowest first.
+/// From where an address is reachable, narrowest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Scope {
     Loopback,
@@ -26,7 +26,7 @@ pub(super) enum Scope {
 }
 
 impl Scope {
-    /// None: no redirect may lead there.
+    /// The scope of an address, or `None` if no redirect may lead to it.
     pub(super) fn of(ip: IpAddr) -> Option<Self> {
         match ip {
             IpAddr::V4(ip) => Self::of_v4(ip),
@@ -69,8 +69,8 @@ impl Scope {
         Self::of(ip).is_some_and(|target| target >= self)
     }
 
-    /// Of a server that the operator allowed by name: the widest of its addresses; public where the name
-    /// does not resolve here (then only a proxy reaches it).
+    /// The scope of a server that the operator allowed by name, which is the widest scope of its addresses. A name that
+    /// does not resolve here is reached only through a proxy, and counts as public.
     pub(super) async fn of_host(host: &str) -> Self {
         let addresses = dns::resolve(host).await;
         let widest = addresses
@@ -87,15 +87,15 @@ impl Scope {
 #[error("'{0}' is an address of this machine or of its network, where a redirect from outside may not lead")]
 pub(super) struct ScopeRefused(String);
 
-/// Resolves names, and holds those that redirects led to to their scope.
+/// A DNS resolver that restricts the names that redirects led to, so that they resolve only within their allowed scope.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Resolver {
-    /// Names reached only by redirects. A leaf lock, never held across an await.
+    /// The narrowest allowed scope of each name that a redirect led to. A leaf lock, never held across an await.
     narrowest: Arc<Mutex<HashMap<String, Scope>>>,
 }
 
 impl Resolver {
-    /// From now on `name` resolves only to addresses of at least `scope`. False: there are too many names.
+    /// Restricts `name` to addresses of `scope` or wider. Returns `false` if too many names are restricted already.
     pub(super) fn restrict(&self, name: &str, scope: Scope) -> bool {
         let mut names = self.narrowest.lock();
         if names.len() >= MAX_NAMES && !names.contains_key(name) {
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn redirects_lead_outwards_only() {
+    fn redirect_may_not_lead_to_a_narrower_scope_or_a_link_local_address() {
         let ip = |text: &str| text.parse().unwrap();
         assert!(Scope::Private.may_lead_to(ip("10.0.0.1")) && Scope::Private.may_lead_to(ip("1.1.1.1")));
         assert!(!Scope::Public.may_lead_to(ip("10.0.0.1")) && !Scope::Private.may_lead_to(ip("127.0.0.1")));
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_is_held_to_its_scope_when_it_is_resolved() {
+    async fn restricted_name_does_not_resolve_to_a_narrower_scope() {
         let resolver = Resolver::default();
         let resolve = |r: &Resolver| r.resolve("localhost".parse().unwrap());
         assert!(resolve(&resolver).await.unwrap().count() > 0);

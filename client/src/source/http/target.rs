@@ -1,4 +1,4 @@
-//! The URL of one file, its credentials, and where it last led.
+//! The URL of one file, its credentials, and the URL that its redirects last ended at.
 
 use crate::{
     source::{AllowList, authorization::bearer, credentials::CredentialFile},
@@ -19,7 +19,7 @@ const FORM_TYPE: &str = "application/x-www-form-urlencoded";
 pub(super) enum Service {
     Web,
     Hub,
-    /// Or its token service.
+    /// An OCI registry, or its token service.
     Registry,
 }
 
@@ -27,11 +27,11 @@ pub(super) enum Service {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::source) enum Login {
     Anonymous,
-    /// The operator has set it for this node.
+    /// The operator has configured the token for this node.
     Configured,
-    /// `hf auth login` has left it in the user's home directory.
+    /// `hf auth login` has saved the token in the user's home directory.
     Saved,
-    /// It was saved, and the hub has refused it. Requests go without it.
+    /// The hub has refused the saved token, so requests are sent without it.
     Refused,
 }
 
@@ -39,13 +39,13 @@ pub(in crate::source) struct Target {
     pub(super) origin: Url,
     pub(super) service: Service,
     pub(in crate::source) token: Option<HeaderValue>,
-    /// Where `token` is from. It is read for each request, because a file can take longer than a token lasts.
+    /// The file that `token` was read from. It is reread for each request, because a download can outlast a token.
     pub(in crate::source) token_file: Option<PathBuf>,
-    /// Replaces `token`.
+    /// The `--source-credentials` file that is used instead of `token`.
     pub(in crate::source) credentials: Option<Arc<CredentialFile>>,
-    /// A leaf lock.
+    /// Where the token is from. A leaf lock.
     login: Mutex<Login>,
-    /// Posted to `origin`, and never to where that redirects.
+    /// A form body that is posted to `origin`, and never to a redirect's target.
     form: Option<String>,
     /// Where the redirects ended, so that a signed URL is requested once and not for every range. A leaf lock.
     link: Mutex<Option<Url>>,
@@ -99,7 +99,7 @@ impl Target {
         *self.login.lock()
     }
 
-    /// Returns whether later requests go without the token.
+    /// Stops using a saved login after the hub has refused it. Returns whether later requests are sent without a token.
     pub(super) fn drop_saved_login(&self) -> bool {
         let mut login = self.login.lock();
         if *login == Login::Saved {
@@ -113,8 +113,8 @@ impl Target {
         self.origin.origin() == url.origin()
     }
 
-    /// A request that has credentials, its own or those in `headers`, only if it goes to the origin. A web server may be
-    /// shared, so its credentials also stay below their prefix.
+    /// Builds a request. It carries credentials, the target's or those in `headers`, only if it goes to the origin. A
+    /// web server may be shared, so its credentials are also sent only below their prefix.
     pub(super) async fn request(
         &self,
         client: &Client,
@@ -143,7 +143,7 @@ impl Target {
         Ok(builder.headers(headers))
     }
 
-    /// `None` while the file is being rewritten.
+    /// Reads the token from its file again. `None` if there is no file, or while it is being rewritten.
     async fn reread_token(&self) -> Option<HeaderValue> {
         let text = tokio::fs::read_to_string(self.token_file.as_ref()?).await.ok()?;
         bearer(&text).filter(|_| !text.trim().is_empty())
@@ -153,16 +153,16 @@ impl Target {
         self.link.lock().clone()
     }
 
-    /// Returns the link.
+    /// Caches the URL that the redirects ended at, and returns it.
     pub(super) fn remember(&self, link: &Url) -> Url {
-        // Only the hub is spared a request by knowing that it serves the file itself.
+        // A link that equals the origin is worth caching only for the hub, where it saves the request that resolves it.
         if *link != self.origin || self.service == Service::Hub {
             *self.link.lock() = Some(link.clone());
         }
         link.clone()
     }
 
-    /// Does nothing if another request has replaced the link already.
+    /// Drops the cached link, unless another request has already replaced it.
     pub(super) fn forget(&self, link: &Url) {
         self.link.lock().take_if(|known| known == link);
     }

@@ -20,8 +20,8 @@ pub(super) struct UnknownAuthority(String);
 #[derive(Debug)]
 struct Verifier(rustls_platform_verifier::Verifier);
 
-/// Sends a share for the first group alone. A post-quantum share does not fit into one packet, and some firewalls drop such
-/// a hello. A server can still ask for any other group.
+/// Sends a TLS key share for the first group only. A post-quantum share does not fit into one packet, and some
+/// firewalls drop such a ClientHello. A server can still ask for any other group.
 #[derive(Debug)]
 struct OneKeyShare;
 
@@ -34,7 +34,7 @@ impl KeyShareSelector for OneKeyShare {
 /// Fails if an extra authority is invalid, or if there is no authority at all.
 pub(super) fn tls_config(extra_authorities: Vec<CertificateDer<'static>>) -> Result<ClientConfig, Error> {
     let mut provider = rustls::crypto::aws_lc_rs::default_provider();
-    // A server that follows our preference then needs no second hello.
+    // Prefer X25519, so that a server that follows our preference needs no second ClientHello.
     provider
         .kx_groups
         .sort_by_key(|group| group.name() != NamedGroup::X25519);
@@ -46,7 +46,7 @@ pub(super) fn tls_config(extra_authorities: Vec<CertificateDer<'static>>) -> Res
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(Verifier(system)))
         .with_no_client_auth();
-    // The hello of a resumed session has a ticket, which can be of any size.
+    // Disable resumption, because it adds a ticket of unbounded size to the ClientHello.
     (config.kx_selector, config.resumption) = (&OneKeyShare, Resumption::disabled());
     config.alpn_protocols = vec![b"http/1.1".into()];
     Ok(config)

@@ -14,7 +14,7 @@ use mooncake_proto::{
 use serde::Deserialize;
 use serde_json::Value;
 
-/// What a repository says about its format. A hub may leave both fields out, so the ids themselves decide how they are read.
+/// The format that a repository declares. A hub may omit both fields, so the ids themselves decide how they are parsed.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct Format {
@@ -41,11 +41,11 @@ struct Lfs {
     oid: String,
 }
 
-/// Why a repository cannot be read. Each has the name of the format.
+/// Why a repository cannot be read. Each variant holds the name of the format.
 #[derive(Debug, PartialEq)]
 pub(super) enum Unreadable {
     Unknown(String),
-    /// Some of the cluster's programs do not know it yet.
+    /// Some of the cluster's programs are too old for this format.
     NeedsUpgrade(&'static str),
 }
 
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_format_is_refused_by_its_name() {
+    fn unknown_format_is_refused_and_named_in_the_error() {
         let check = |fields, digits| {
             serde_json::from_value::<Format>(fields)
                 .unwrap()

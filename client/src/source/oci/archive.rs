@@ -6,11 +6,11 @@ use bytes::Bytes;
 use mooncake_proto::{digest::Digest, text::cut};
 use std::{borrow::Cow, collections::BTreeMap, io::Read};
 
-/// Of one archive, both packed and unpacked.
+/// The maximum size of one archive, both packed and unpacked.
 pub(super) const MAX_BYTES: u64 = 64 << 20;
-/// Of all archives of one artifact, packed.
+/// The maximum packed size of all archives of one OCI artifact.
 pub(super) const MAX_TOTAL_BYTES: u64 = 4 * MAX_BYTES;
-/// What one archive counts towards that, so that their number has a bound too.
+/// The least that one archive counts towards that total, which also bounds the number of archives.
 pub(super) const LEAST_COST_BYTES: u64 = 1 << 20;
 const MAX_FILES: usize = 4096;
 
@@ -43,7 +43,7 @@ fn decompress(layer: &[u8]) -> Result<Cow<'_, [u8]>, String> {
     }
 }
 
-/// Takes a tar archive, plain or compressed with gzip or zstd. The error says why it cannot be unpacked.
+/// Unpacks a tar archive that is plain or compressed with gzip or zstd. The error says why it cannot be unpacked.
 pub(super) fn unpack(layer: Bytes) -> Result<Files, String> {
     let tar = match decompress(&layer)? {
         Cow::Owned(tar) => tar.into(),
@@ -83,7 +83,7 @@ mod tests {
     use std::io::Write;
     use tar::EntryType::{self, Directory, Link, Regular, Symlink};
 
-    /// Each entry contains its own name.
+    /// Builds an archive in which each entry's content is its own name.
     fn tar(entries: &[(&str, EntryType)]) -> Vec<u8> {
         let mut builder = tar::Builder::new(Vec::new());
         for (name, kind) in entries {
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn escapes_links_bombs_and_cut_archives_are_refused() {
+    fn path_escapes_links_oversized_and_truncated_archives_are_refused() {
         let [gzip, zstd] = compressed(&vec![0; MAX_BYTES as usize + 1]);
         for (layer, why) in [
             (tar(&[("../a", Regular)]), "outside"),

@@ -54,7 +54,7 @@ fn best_key<'a>(keys: impl Iterator<Item = &'a str>, registry: &str, repository:
         let (host, path) = name.split_once('/').unwrap_or((name, ""));
         registry::registry(host).filter(|host| host == registry)?;
         let covers = path.is_empty() || format!("{repository}/").starts_with(&format!("{path}/"));
-        // Docker ignores the path of a URL, such as `/v1/`. Such a key goes last.
+        // Docker ignores the path of a key that is a URL, such as `/v1/`. So such a key still matches, but ranks last.
         (covers || scheme.is_some()).then(|| (covers.then_some(path.len()), scheme.is_none(), key))
     };
     keys.filter_map(rank).max().map(|(.., key)| key)
@@ -91,7 +91,7 @@ pub(super) async fn find(registry: &str, repository: &str) -> Result<Option<Dock
     {
         return Ok(Some(credential));
     }
-    // Docker takes an empty field for an absent one.
+    // Docker treats an empty field as absent.
     let entries = config.auths.as_object_mut().into_iter().flatten();
     for entry in entries.filter_map(|(_, entry)| entry.as_object_mut()) {
         entry.retain(|_, value| value != "");
@@ -138,7 +138,7 @@ async fn ask_helper(program: &str, server: &str) -> Result<Option<DockerCredenti
         drop(stdout);
         std::io::Result::Ok((child.wait().await?, output))
     };
-    // Helpers call cloud services, so their failures may pass. Their output is never shown.
+    // Helpers call cloud services, so their failures may be temporary. Their output is never shown.
     let failed = |how: String| RequestError::transient(format!("{name} {how} (run it by hand to see why)"));
     let finished = tokio::time::timeout(HELPER_TIMEOUT, run).await;
     let finished = finished.map_err(|_| failed(format!("took longer than {HELPER_TIMEOUT:?}")))?;
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_most_specific_login_is_taken() {
+    fn best_key_picks_the_most_specific_login() {
         let keys = [
             "r.example",
             "r.example/a",

@@ -15,7 +15,7 @@ const PATHS: [&str; 3] = [
 /// ORAS marks a packed directory with one of these.
 const UNPACK: [&str; 2] = ["io.deis.oras.content.unpack", "land.oras.content.unpack"];
 const IMAGE_CONFIGS: [&str; 2] = ["oci.image.config.v1+json", "docker.container.image.v1+json"];
-/// An image's configuration has one `sha256:HEX` for each layer.
+/// The length of one `sha256:HEX`. An image's configuration has one for each layer.
 const DIGEST_BYTES: u64 = 71;
 /// The formats whose tar layers are archives even if they have a title.
 const PACKERS: [&str; 5] = [
@@ -41,7 +41,7 @@ const NAMES: [(&str, &str, &str); 13] = [
     ("ollama.image.messages", "messages", ".json"),
     ("ollama.image.license", "LICENSE", ""),
 ];
-/// Manifests that an error names.
+/// The maximum number of manifests that an error message lists.
 const MAX_NAMED: usize = 8;
 
 #[derive(Deserialize)]
@@ -73,7 +73,7 @@ struct Platform {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Document {
-    /// The manifest to continue with.
+    /// An index, with the digest of the manifest that was chosen from it.
     Index(Digest),
     Manifest(Vec<Layer>),
 }
@@ -90,7 +90,7 @@ pub(super) struct Layer {
 }
 
 impl Descriptor {
-    /// The media type without its common start and its parameters.
+    /// The media type without the prefix `application/vnd.` and without parameters.
     fn kind(&self) -> &str {
         let kind = self.media_type.split(';').next().unwrap_or_default().trim();
         kind.trim_prefix("application/vnd.")
@@ -129,7 +129,8 @@ impl Descriptor {
         })
     }
 
-    /// ORAS gives a plain file the type of a tar layer.
+    /// Whether the layer must be unpacked. Its media type is not enough, because ORAS gives a plain file the type of a
+    /// tar layer.
     fn is_archive(&self, is_image: bool) -> bool {
         let is_tar = self.kind().split(['.', '+']).any(|word| word == "tar");
         let is_packed =
@@ -177,10 +178,10 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Document, SourceFailure> {
     }
 }
 
-/// The choice must not depend on the node that lists, so its own architecture does not count.
+/// Chooses one manifest of an index. It ignores this node's architecture, so that every node makes the same choice.
 fn choose(mut manifests: Vec<Descriptor>) -> Result<Digest, SourceFailure> {
     let is_on = |manifest: &Descriptor, platform: &str| manifest.platform().as_deref() == Some(platform);
-    // These are attestations.
+    // Skip attestation manifests.
     manifests
         .retain(|it| !is_on(it, "unknown/unknown") && it.annotation("vnd.docker.reference.type").is_none());
     let usual = Vec::from_iter(manifests.iter().filter(|it| is_on(it, "linux/amd64")));
@@ -278,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn each_format_names_its_layers_and_shows_its_archives() {
+    fn layer_paths_and_archives_are_recognized_in_each_packaging_format() {
         let at = |key: usize, path: &str| json!({"annotations": {PATHS[key]: path}});
         let model_pack = [
             ("cncf.model.weight.v1.raw", at(0, "a/w.bin")),
@@ -329,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn an_index_must_leave_one_choice() {
+    fn index_resolves_to_its_only_or_amd64_manifest_and_fails_otherwise() {
         let on = |platform: &str| {
             let (os, architecture) = platform.split_once('/').unwrap();
             descriptor(

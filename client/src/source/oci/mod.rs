@@ -39,9 +39,9 @@ use std::{
 
 const MANIFEST_TYPES: &str = "application/vnd.oci.image.manifest.v1+json, application/vnd.oci.image.index.v1+json, \
     application/vnd.docker.distribution.manifest.v2+json, application/vnd.docker.distribution.manifest.list.v2+json";
-/// Twice what registries are expected to accept.
+/// The largest manifest that is read: twice what registries are expected to accept.
 const MAX_MANIFEST_BYTES: u64 = 8 << 20;
-/// Indexes that may lead to one another before a manifest.
+/// The maximum number of nested indexes before a manifest.
 const MAX_INDEXES: usize = 3;
 
 /// Requests for one blob or manifest.
@@ -93,7 +93,7 @@ impl Endpoint for Blob {
 pub(super) struct Registry(pub(super) Reference);
 
 impl Registry {
-    /// The digest that the reference means now, and the layers behind it.
+    /// The digest that the reference resolves to now, and the layers of its manifest.
     async fn layers(&self, lister: &Lister<'_>) -> Result<(Digest, Vec<Layer>), SourceFailure> {
         let (file, fetcher) = (&lister.subject, &lister.fetcher);
         if let Object::Member(..) = self.0.object {
@@ -174,7 +174,8 @@ impl Registry {
     }
 }
 
-/// A file in an archive layer. `unpack` is awaited only if that layer is not the `last` one.
+/// Returns a file from an archive layer. `last` caches the latest unpacked layer, and `unpack` is awaited only for
+/// another one.
 async fn member(
     last: &mut Option<(Digest, archive::Files)>,
     layer: Digest,
@@ -205,7 +206,7 @@ fn cannot_unpack(layer: &str, why: &str) -> SourceFailure {
     ))
 }
 
-/// Why an archive layer is not even downloaded, after archives of `earlier_bytes`.
+/// The reason, if any, not to download an archive layer. `earlier_bytes` is the size of the archives before it.
 fn obstacle(layer: &Layer, earlier_bytes: u64) -> Option<String> {
     let [one, all] = [archive::MAX_BYTES, archive::MAX_TOTAL_BYTES];
     match layer.size_bytes {
@@ -246,7 +247,7 @@ impl Backend for Registry {
             } else {
                 archive_bytes += layer.size_bytes.max(archive::LEAST_COST_BYTES);
                 let files = match self.unpack(lister, layer.digest, layer.size_bytes).await {
-                    // Nobody has asked for it by name.
+                    // Skip an invalid archive whose path the filter does not select.
                     Err(failure) if failure.is(Code::SourceInvalid) && !is_wanted(&mut filter)? => continue,
                     other => other?,
                 };
@@ -322,7 +323,7 @@ impl Backend for Registry {
     }
 }
 
-/// Also tries the data as an archive layer.
+/// Fuzz target: parses the data as a manifest, and also as an archive layer.
 pub(crate) fn fuzz_manifest(data: &[u8]) {
     match archive::unpack(Bytes::copy_from_slice(data)) {
         Ok(files) => assert!(

@@ -23,11 +23,11 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use tokio::{sync::OnceCell, time::Instant};
 use url::{Host, Url, form_urlencoded};
 
-/// Of a token that states no lifetime, and of a password, which is then read again.
+/// The lifetime of a token that states none, and of a password, which is then read again.
 const DEFAULT_LIFETIME_S: u64 = 60;
 const MAX_LIFETIME_S: u64 = 3600;
 const MAX_BODY_BYTES: usize = 1 << 20;
-/// Sends of one request. A token that another request has fetched may have expired already.
+/// How often one request may be sent. A token that another request has fetched may have expired already.
 const MAX_SENDS: usize = 4;
 
 /// The sessions of one download or listing, by registry and repository.
@@ -38,7 +38,7 @@ pub(in crate::source) struct Session {
     registry: String,
     repository: String,
     base: OnceCell<Url>,
-    /// Held while it is renewed, so that concurrent requests share one token.
+    /// The current authorization. The lock is held while it is renewed, so that concurrent requests share one token.
     grant: tokio::sync::Mutex<Option<Grant>>,
     /// The archive layer that was read last. Held while one of its files is written, so only one is in memory.
     pub(super) archive: tokio::sync::Mutex<Option<(Digest, archive::Files)>>,
@@ -71,7 +71,7 @@ struct Token {
 }
 
 impl Challenge {
-    /// Bearer is preferred.
+    /// Parses the `WWW-Authenticate` headers, and prefers Bearer to Basic.
     fn of(headers: &HeaderMap) -> Option<Self> {
         let values = headers
             .get_all(WWW_AUTHENTICATE)
@@ -190,7 +190,8 @@ impl Session {
                     .and_then(|grant| Some((AUTHORIZATION, grant.header.clone()?))),
             );
             let response = fetcher.get(file, target, &headers).await?;
-            // A failed precondition means a changed file only if the request had one.
+            // Status 412 means a changed file only if the request had a precondition. Otherwise a registry policy has
+            // blocked it.
             let is_policy = |status| {
                 status == 412 && !headers.contains_key(IF_MATCH) && !headers.contains_key(IF_UNMODIFIED_SINCE)
             };

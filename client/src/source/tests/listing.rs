@@ -6,8 +6,8 @@ use futures_util::future::try_join_all;
 use mooncake_proto::api::Refusal;
 use std::cell::Cell;
 
-/// Makes 300 concurrent requests to a store that refuses all of them while it has more than `capacity`. Returns the most
-/// that it saw concurrently.
+/// Makes 300 concurrent requests to a store that throttles every request while more than `capacity` are running.
+/// Returns the highest concurrency that it saw.
 async fn most_concurrent_requests(capacity: usize) -> Result<usize, TaskFailure> {
     let (allow, shared) = (AllowList::default(), source_limits());
     let subject = SourceFile::named("", Location::parse("s3://bucket/").unwrap());
@@ -33,7 +33,7 @@ async fn most_concurrent_requests(capacity: usize) -> Result<usize, TaskFailure>
 }
 
 #[tokio::test]
-async fn listing_keeps_to_the_connection_limit() {
+async fn listing_stays_within_the_connection_limit() {
     assert!(most_concurrent_requests(usize::MAX).await.unwrap() <= limits::DEFAULT_MAX_CONNECTIONS);
 }
 

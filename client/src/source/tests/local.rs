@@ -1,4 +1,4 @@
-//! From folders.
+//! Downloads from local directories.
 
 use super::*;
 use crate::store::held::{HeldJournal, writers_wait};
@@ -18,7 +18,7 @@ fn source(folder: &str, name: &str, data: &[u8]) -> String {
 }
 
 #[tokio::test]
-async fn a_folder_is_read_once() {
+async fn local_files_are_read_exactly_once() {
     let (_dir, root) = folder();
     let big = noise(3 * BLOCK + 17, 1);
     let small = noise(53, 2);
@@ -45,7 +45,7 @@ async fn a_folder_is_read_once() {
     assert_eq!(node.bytes(), [big.clone(), small, odd].concat());
     assert_eq!(node.counters.load(), (node.artifact.blocks().total_bytes(), 0));
 
-    // Whole already: only the file without a checksum needs its source.
+    // The copy is now complete, so only the file without a checksum needs its source.
     let again = node
         .acquire(&["/gone/1", "", "/gone/2", &sources[3]], &[&root])
         .await
@@ -58,7 +58,7 @@ async fn a_folder_is_read_once() {
 }
 
 #[tokio::test]
-async fn what_is_held_is_not_read_again() {
+async fn held_blocks_are_not_read_again() {
     let (_dir, root) = folder();
     let data = noise(6 * BLOCK, 1);
     let path = source(&root, "f", &data);
@@ -72,7 +72,7 @@ async fn what_is_held_is_not_read_again() {
 }
 
 #[tokio::test]
-async fn nothing_outside_the_list_is_read() {
+async fn sources_outside_the_allow_list_are_refused() {
     let (_dir, root) = folder();
     let data = noise(10, 1);
     let inside = source(&root, "open/f", &data);
@@ -139,7 +139,7 @@ async fn one_bad_source_stops_the_job_before_the_first_byte() {
 }
 
 #[tokio::test]
-async fn only_regular_files_of_the_declared_size() {
+async fn source_must_be_a_regular_file_of_the_declared_size() {
     let (_dir, root) = folder();
     let data = noise(100, 1);
     let node = Node::with_file(&data);
@@ -156,7 +156,7 @@ async fn only_regular_files_of_the_declared_size() {
         false,
         &["a folder"],
     );
-    // Nobody writes this FIFO: opening it must not wait.
+    // This FIFO has no writer, and opening it must not block.
     let fifo = format!("{root}/fifo");
     rustix::fs::mknodat(
         rustix::fs::CWD,
@@ -192,13 +192,13 @@ async fn a_wrong_checksum_discards_the_file() {
     );
     assert_eq!(node.held(), [0; 0]);
 
-    // A part from an earlier attempt may be the culprit: then all of it is read anew, at once.
+    // A block from an earlier attempt may cause the mismatch, so the whole file is immediately read again.
     let path = source(&root, "f", &declared);
     node.write(1, &actual[BLOCK..2 * BLOCK]);
     node.acquire(&[&path], &[&root]).await.unwrap();
     assert_eq!(node.bytes(), declared);
 
-    // Even if no block is missing. But only once: then it is the source's fault.
+    // That happens even if no block is missing, but only once. A second mismatch is blamed on the source.
     node.artifact.forget(&[0, 1, 2]).unwrap();
     for block in 0..3 {
         node.write(block, &actual[block as usize * BLOCK..][..BLOCK]);
@@ -214,21 +214,22 @@ async fn a_wrong_checksum_discards_the_file() {
 }
 
 #[tokio::test]
-async fn what_peers_announced_is_not_the_source() {
+async fn blocks_from_peers_are_kept_only_if_the_checksum_matches() {
     let (_dir, root) = folder();
     let (data, lie) = (noise(4 * BLOCK, 1), noise(4 * BLOCK, 2));
     let part = |of: &[u8], block: u32| of[block as usize * BLOCK..][..BLOCK].to_vec();
     let path = source(&root, "f", &data);
     let opaque = || manifest_file("f", data.len(), Checksum::Opaque("dummy".into()));
     let sha = || manifest_file("f", data.len(), Checksum::Sha256(Digest::sha256(&data)));
-    // Without a checksum no block of unknown origin counts; with one all are tried: first one is read, then all.
+    // Without a checksum, all 4 blocks are read. With one, the missing block is read, the checksum fails, and all 4 are
+    // read.
     for (file, blocks_read) in [(opaque(), 4), (sha(), 1 + 4)] {
         let mut node = Node::new(vec![file]);
         node.write(0, &part(&data, 0));
         node.write_from_peer(1, &part(&data, 1));
         node.write_from_peer(3, &part(&lie, 3));
         assert_eq!(node.artifact.unproven(0..4), [1, 3]);
-        // Which is which is known after a restart, too.
+        // The origin of each block survives a restart.
         node.restart();
         assert_eq!(node.held(), [0, 1, 3]);
         assert_eq!(node.artifact.unproven(0..4), [1, 3]);
@@ -236,7 +237,7 @@ async fn what_peers_announced_is_not_the_source() {
         assert_eq!(node.bytes(), data);
         assert_eq!(node.counters.load().0, blocks_read * BLOCK as u64);
     }
-    // Right ones, with a checksum, are worth keeping.
+    // A correct block from a peer is kept if the file has a checksum.
     let node = Node::new(vec![sha()]);
     node.write_from_peer(1, &part(&data, 1));
     node.acquire(&[&path], &[&root]).await.unwrap();
@@ -271,7 +272,7 @@ async fn a_copy_that_reproduces_the_seal_needs_no_source() {
 }
 
 #[tokio::test]
-async fn only_files_that_miss_blocks_need_their_source() {
+async fn only_files_with_missing_blocks_need_their_source() {
     let (_dir, root) = folder();
     let data = noise(2 * BLOCK, 1);
     let path = source(&root, "b", &data);
@@ -292,7 +293,7 @@ async fn only_files_that_miss_blocks_need_their_source() {
 }
 
 #[tokio::test]
-async fn an_empty_file_has_the_checksum_of_an_empty_file() {
+async fn empty_file_with_a_wrong_checksum_is_rejected() {
     let good = Node::new(vec![manifest_file("e", 0, Checksum::Sha256(Digest::sha256(b"")))]);
     good.acquire(&[""], &[]).await.unwrap();
     let bad = Node::new(vec![manifest_file(
@@ -353,7 +354,7 @@ async fn corrupt_blocks_are_forgotten_despite_another_failure_or_a_cancellation(
 }
 
 #[tokio::test]
-async fn a_checksum_that_is_none_checks_the_size_only() {
+async fn file_with_an_opaque_checksum_is_accepted_without_hashing() {
     let (_dir, root) = folder();
     let data = noise(4 * BLOCK, 1);
     let path = source(&root, "f", &data);
@@ -367,7 +368,7 @@ async fn a_checksum_that_is_none_checks_the_size_only() {
 }
 
 #[tokio::test]
-async fn the_seal_of_before_must_be_reproduced() {
+async fn download_fails_unless_it_reproduces_the_expected_seal() {
     let (_dir, root) = folder();
     let data = noise(2 * BLOCK, 1);
     let path = source(&root, "f", &data);
@@ -398,7 +399,8 @@ async fn the_seal_of_before_must_be_reproduced() {
     assert_eq!(same, Ok(seal));
 }
 
-/// Changes a file of 64 blocks while it is read. That must fail as a changed source, and leave nothing.
+/// Changes a file of 64 blocks while it is read, and asserts that the download fails with `source_changed` and keeps no
+/// block.
 async fn is_noticed_meanwhile(checksum: fn(&[u8]) -> Checksum, change: fn(fs::File)) {
     let (_dir, root) = folder();
     let data = noise(64 * BLOCK, 1);
@@ -407,7 +409,7 @@ async fn is_noticed_meanwhile(checksum: fn(&[u8]) -> Checksum, change: fn(fs::Fi
     let mut progress = node.artifact.progress();
     let (sources, allow) = ([path.as_str()], [root.as_str()]);
     let (run, ()) = tokio::join!(node.acquire(&sources, &allow), async {
-        // Some block is there, so that the file is open.
+        // Wait for the first block, which shows that the file is open.
         progress.changed().await.unwrap();
         change(fs::File::options().write(true).open(&path).unwrap());
     });
@@ -416,7 +418,7 @@ async fn is_noticed_meanwhile(checksum: fn(&[u8]) -> Checksum, change: fn(fs::Fi
 }
 
 #[tokio::test]
-async fn a_file_that_is_overwritten_meanwhile_is_not_blamed_on_its_checksum() {
+async fn overwrite_during_the_read_fails_as_source_changed_not_as_bad_checksum() {
     let overwrite = |file: fs::File| {
         std::os::unix::fs::FileExt::write_all_at(&file, b"other", 63 * BLOCK as u64).unwrap();
         file.set_modified(std::time::UNIX_EPOCH).unwrap();
@@ -425,13 +427,13 @@ async fn a_file_that_is_overwritten_meanwhile_is_not_blamed_on_its_checksum() {
 }
 
 #[tokio::test]
-async fn a_file_that_is_written_meanwhile_is_noticed() {
+async fn truncation_during_the_read_fails_as_source_changed() {
     let halve = |file: fs::File| file.set_len(32 * BLOCK as u64).unwrap();
     is_noticed_meanwhile(|_| Checksum::Opaque(String::new()), halve).await;
 }
 
 #[tokio::test]
-async fn canceling_keeps_what_was_verified() {
+async fn cancellation_keeps_verified_blocks() {
     let (_dir, root) = folder();
     let data = noise(64 * BLOCK, 1);
     let path = source(&root, "f", &data);
@@ -474,9 +476,9 @@ fn a_file_at(path: &str, len: usize) -> Arc<SourceFile> {
     })
 }
 
-/// Everything of which a share that hangs might have too much: the threads that call it, and the buffers.
+/// Covers both resources that a hung network share could exhaust: the threads that call it, and the buffers.
 #[tokio::test]
-async fn shares_that_hang_stop_neither_others_nor_their_own_tasks_for_ever() {
+async fn hung_share_uses_only_its_quota_and_does_not_block_other_downloads() {
     let (_dir, root) = folder();
     let data = noise(2 * BLOCK, 1);
     let path = source(&root, "f", &data);
@@ -517,7 +519,7 @@ async fn shares_that_hang_stop_neither_others_nor_their_own_tasks_for_ever() {
             refused += usize::from(failure.message.contains("share came back"));
         }
         assert_eq!((silent, refused), (most, most), "no more threads than its part");
-        // The next attempt finds no other part.
+        // A new attempt shares the same exhausted quota.
         let failure = crate::source::local::look(&impatient(node), vec![SourceFile::clone(&file)])
             .await
             .unwrap_err();
@@ -531,17 +533,17 @@ async fn shares_that_hang_stop_neither_others_nor_their_own_tasks_for_ever() {
     }
     let failure = context.local_buffer(&file).await.unwrap_err();
     assert!(failure.message.contains("none of the buffers"), "{failure}");
-    // The web has its own share, and so has every other model.
+    // HTTP downloads and other models still get buffers.
     drop(context.buffers.take(Duration::from_secs(30)).await.unwrap());
     let other = Node::with_file(&data);
     other.acquire(&[&path], &[&root]).await.unwrap();
-    // Nor is it for ever: what came back is used again.
+    // Once the hung calls return, their quota can be used again.
     drop((release, stuck));
     node.acquire(&[&path], &[&root]).await.unwrap();
 }
 
 #[tokio::test]
-async fn who_waits_for_the_disk_can_be_canceled() {
+async fn download_waiting_for_a_disk_permit_can_be_canceled() {
     let (_dir, root) = folder();
     let data = noise(2 * BLOCK, 1);
     let path = source(&root, "f", &data);
@@ -566,10 +568,10 @@ async fn who_waits_for_the_disk_can_be_canceled() {
     assert!(result.unwrap_err().is_canceled());
 }
 
-/// Everything is here already, and the source is gone: what is left is hours of hashing on a slow disk, and the masters
-/// see that it goes on.
+/// All blocks are held and the source is gone. Hashing can take hours on a slow disk, so the masters must see it as
+/// progress.
 #[tokio::test]
-async fn what_is_held_is_checked_and_that_is_counted() {
+async fn hashing_held_blocks_is_counted_as_progress() {
     let data = noise(3 * BLOCK + 1000, 1);
     let node = Node::with_file(&data);
     for (block, bytes) in data.chunks(BLOCK).enumerate() {
@@ -651,11 +653,11 @@ async fn extra_digest_does_not_cover_blocks_of_a_replaced_source() {
     assert!(failure.is(Code::ChecksumMismatch), "{failure:?}");
 }
 
-/// The source is as fast as can be; the disk that is written to takes nothing for a while.
+/// The source is fast, but the node's own disk accepts no writes for longer than the source timeout.
 #[tokio::test]
-async fn a_stall_of_the_own_disk_is_no_fault_of_the_source() {
+async fn stalled_local_disk_does_not_fail_the_download_as_a_source_timeout() {
     let (_dir, root) = folder();
-    // More than there are buffers.
+    // The model has more blocks than there are buffers.
     let data = noise((limits::MAX_BUFFERS + 4) * BLOCK, 1);
     let parts: Vec<_> = data.chunks(2 * BLOCK).collect();
     let paths: Vec<_> = parts
@@ -668,7 +670,7 @@ async fn a_stall_of_the_own_disk_is_no_fault_of_the_source() {
         manifest_file(&format!("f{n}"), part.len(), checksum)
     });
     let node = Node::new(files.collect());
-    // Long enough for what is no stall of the disk but of this process.
+    // The timeout is long enough that a brief pause of this process does not trigger it.
     let patience = Duration::from_secs(2);
     let config = SourceConfig {
         no_progress_timeout: patience,
@@ -691,9 +693,9 @@ async fn a_stall_of_the_own_disk_is_no_fault_of_the_source() {
     assert_eq!(node.bytes(), data);
 }
 
-/// A write hangs for longer than the end of an acquisition waits.
+/// A write hangs for longer than the drain timeout of a canceled download.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_lands_after_the_end_does_not_count() {
+async fn write_that_finishes_after_the_drain_timeout_does_not_count() {
     let (_dir, root) = folder();
     let data = noise(4 * BLOCK, 1);
     let path = source(&root, "f", &data);
@@ -725,9 +727,9 @@ async fn what_lands_after_the_end_does_not_count() {
     assert_eq!(node.bytes(), data);
 }
 
-/// A file that is left half-way is closed in its turn: that may hang as long as anything else on its share.
+/// Closing a half-read file can hang like any other call to its network share, so it needs a call permit.
 #[tokio::test]
-async fn a_source_that_is_left_is_closed_in_its_turn() {
+async fn dropped_source_file_is_closed_only_when_a_call_permit_is_free() {
     let data = noise(BLOCK, 1);
     let node = Node::with_file(&data);
     let turns = shared::Buffers::new(&Sink::Copy(node.artifact.clone()), &source_limits());
@@ -744,7 +746,7 @@ async fn a_source_that_is_left_is_closed_in_its_turn() {
     });
     let mut read = move || std::io::Read::read(&mut near, &mut [0]);
     for _ in 0..20 {
-        // What another thread was given before this has been begun.
+        // Give any blocking task that was spawned earlier the chance to start.
         tokio::task::spawn_blocking(|| ()).await.unwrap();
         assert_eq!(read().unwrap_err().kind(), std::io::ErrorKind::WouldBlock);
     }
@@ -760,7 +762,7 @@ async fn a_source_that_is_left_is_closed_in_its_turn() {
 }
 
 #[tokio::test]
-async fn a_wrong_file_among_many_small_ones_is_named_and_never_held() {
+async fn corrupt_file_among_many_small_ones_is_named_and_never_stored() {
     let (_dir, root) = folder();
     let size = |i: usize| if i == 100 { BLOCK + 1 } else { 1 + i * i };
     let data: Vec<_> = (0..200).map(|i| noise(size(i), i as u64)).collect();

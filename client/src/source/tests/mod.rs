@@ -1,4 +1,4 @@
-//! Acquisitions into a real store, from real folders and a loopback server that misbehaves.
+//! Tests of downloads into a real store, from real directories and from a loopback server that misbehaves.
 
 mod listing;
 mod local;
@@ -22,7 +22,7 @@ use mooncake_proto::{
 use std::{sync::LazyLock, time::Duration};
 use tempfile::TempDir;
 
-/// The smallest block: files of a few MiB have many.
+/// The smallest block size, so that files of a few MiB have many blocks.
 const BLOCK: usize = 256 << 10;
 
 /// The limits that all tests share, as the downloads of one node do.
@@ -64,7 +64,7 @@ fn manifest_file(path: &str, size: usize, checksum: Checksum) -> ManifestFile {
     }
 }
 
-/// A store with one artifact begun.
+/// A store with one copy in staging.
 struct Node {
     root: TempDir,
     /// `None` only within `restart`.
@@ -152,13 +152,13 @@ impl Node {
             .expect("an acquisition ends")
     }
 
-    /// Acquires the one file from a server, with all of it allowed.
+    /// Downloads the model's only file from `url`, with that whole server allowed.
     async fn acquire_from(&self, url: &str) -> Result<Seal, TaskFailure> {
         let origin = url::Url::parse(url).unwrap().origin().ascii_serialization();
         self.acquire(&[url], &[&origin]).await
     }
 
-    /// What is on the disk, in order of blocks.
+    /// The content of all blocks on disk, in order.
     fn bytes(&self) -> Vec<u8> {
         (0..self.artifact.blocks().len())
             .flat_map(|b| self.artifact.read_block(b).unwrap())
@@ -181,7 +181,7 @@ impl Node {
         self.artifact.write_block(block, &announced, bytes).unwrap();
     }
 
-    /// Everything is flushed, closed, opened and re-hashed.
+    /// Flushes and closes the store, then reopens it and rehashes the blocks.
     fn restart(&mut self) {
         let new = NewCopy {
             model: self.artifact.model().clone(),
@@ -191,14 +191,14 @@ impl Node {
             algorithm: Algorithm::Blake3,
         };
         self.artifact.flush().unwrap();
-        // The folder's lock goes with its last handle.
+        // The store's lock is released only with its last handle, so replace the copy's handle too.
         let placeholder = Node::new(vec![manifest_file("x", 1, Checksum::Opaque(String::new()))]);
         drop(std::mem::replace(
             &mut self.artifact,
             placeholder.artifact.clone(),
         ));
         drop(self.store.take());
-        // A write that nobody waits for any more may have one for a moment.
+        // An abandoned write may still hold a handle for a moment.
         let until = std::time::Instant::now() + Duration::from_secs(60);
         let store = loop {
             match Store::open(StoreConfig::new(self.root.path())) {
@@ -213,7 +213,7 @@ impl Node {
     }
 }
 
-/// Short pauses and small requests; time-outs that only something that hangs outlasts.
+/// A configuration with short pauses and small requests, and with timeouts that only a real hang reaches.
 fn quick() -> SourceConfig {
     SourceConfig {
         connect_timeout: Duration::from_secs(30),

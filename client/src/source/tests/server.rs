@@ -15,13 +15,13 @@ use tokio::{
     sync::Notify,
 };
 
-/// A request as it came.
+/// A request as the server received it.
 #[derive(Clone, Debug)]
 pub(super) struct Request {
-    /// Counts from 0 over all connections.
+    /// The request's sequence number, from 0, across all connections.
     pub(super) number: usize,
     pub(super) path: String,
-    /// Names in lower case.
+    /// The headers, with names in lower case.
     pub(super) headers: HashMap<String, String>,
 }
 
@@ -37,11 +37,11 @@ impl Request {
     }
 }
 
-/// A step of an answer.
+/// One step in sending a response.
 #[derive(Clone)]
 pub(super) enum Piece {
     Bytes(Vec<u8>),
-    /// Waits for the test.
+    /// Waits until the test notifies it.
     Wait(Arc<Notify>),
     /// Sends nothing more, and keeps the connection.
     Stall,
@@ -53,14 +53,14 @@ pub(super) enum Piece {
     Cut,
 }
 
-/// An answer: a head as it goes over the wire, then pieces.
+/// A response: the status line and headers as they are sent, then the pieces of the body.
 pub(super) struct Reply {
     head: String,
     pieces: Vec<Piece>,
 }
 
 impl Reply {
-    /// `head` is the status and the headers, one a line.
+    /// Builds a response. `head` has the status and the headers, one per line.
     pub(super) fn new(head: &str, pieces: Vec<Piece>) -> Self {
         let head = head.lines().map(str::trim).collect::<Vec<_>>().join("\r\n");
         Self {
@@ -75,7 +75,7 @@ impl Reply {
         self
     }
 
-    /// A complete answer with a correct length.
+    /// A complete response with a correct `Content-Length`.
     pub(super) fn sized(head: &str, body: &[u8]) -> Self {
         Self::new(
             &format!("{head}\nContent-Length: {}", body.len()),
@@ -84,7 +84,7 @@ impl Reply {
     }
 }
 
-/// What a good server answers: the range, under the condition, of this version.
+/// The response of a correct server: it honors `Range` and `If-Match`, and sends `etag`.
 pub(super) fn good(data: &[u8], etag: &str, request: &Request) -> Reply {
     if request.header("if-match").is_some_and(|tag| tag != etag) {
         return Reply::sized("412 Precondition Failed", b"other version");
@@ -121,7 +121,7 @@ impl Server {
         Self::start_with(None, handler).await
     }
 
-    /// With a certificate: speaks TLS.
+    /// Starts the server, with TLS if `tls` is given.
     pub(super) async fn start_with(
         tls: Option<tokio_rustls::TlsAcceptor>,
         handler: impl Fn(&Request) -> Reply + Send + Sync + 'static,
@@ -215,7 +215,7 @@ async fn connection<S: AsyncRead + AsyncWrite + Unpin>(
                 return;
             }
         }
-        // TLS keeps the last record back otherwise.
+        // Without a flush, TLS would hold back the last record.
         if stream.flush().await.is_err() {
             return;
         }

@@ -129,7 +129,7 @@ async fn with_a_seal_only_missing_blocks_are_read() {
 }
 
 #[tokio::test]
-async fn a_checksum_decides_between_mirrors_with_different_etags() {
+async fn mirrors_with_different_etags_are_accepted_if_the_checksum_matches() {
     let node = || Node::with_file(&noise(SIZE, 0));
     let mirrors = Server::start(|r| good(&noise(SIZE, 0), &format!("\"{}\"", r.number), r)).await;
     node().acquire_from(&mirrors.url("f")).await.unwrap();
@@ -144,7 +144,7 @@ async fn a_checksum_decides_between_mirrors_with_different_etags() {
 }
 
 #[tokio::test]
-async fn shorter_ranges_are_continued() {
+async fn range_shorter_than_requested_is_continued_by_another_request() {
     for longest in [100_000, BLOCK, BLOCK + 1] {
         let data = noise(SIZE, 1);
         let node = Node::with_file(&data);

@@ -1,4 +1,4 @@
-//! From web servers that do as they should.
+//! Downloads from web servers that behave correctly.
 
 use super::{
     server::{Piece, Reply, Server, good},
@@ -44,7 +44,7 @@ fn urgent_flow(node: &Node) -> crate::downlink::Flow {
 }
 
 #[tokio::test]
-async fn requests_that_were_waiting_for_a_connection_yield_too() {
+async fn queued_requests_also_yield_to_a_higher_ranked_transfer() {
     const SLOTS: usize = limits::OWN_CONNECTIONS + limits::SHARED_CONNECTIONS;
     // One more part than slots, so only a request that is already queued can yield.
     let data = noise((SLOTS + 1) * 2 * BLOCK, 1);
@@ -89,7 +89,7 @@ async fn yielding_keeps_a_range_that_the_source_has_already_sent() {
 }
 
 #[tokio::test]
-async fn only_missing_blocks_are_asked_for() {
+async fn only_missing_blocks_are_requested() {
     let data = noise(10 * BLOCK, 1);
     let server = Server::good(data.clone()).await;
     let node = Node::with_file(&data);
@@ -107,7 +107,7 @@ async fn only_missing_blocks_are_asked_for() {
 }
 
 #[tokio::test]
-async fn many_files_and_empty_ones() {
+async fn many_files_take_one_request_each_and_empty_files_take_none() {
     let files: BTreeMap<String, Vec<u8>> = (0..30)
         .map(|i| (format!("dir/f {i}"), noise(i * 17_000, i as u64 + 1)))
         .collect();
@@ -138,7 +138,7 @@ async fn many_files_and_empty_ones() {
 }
 
 #[tokio::test]
-async fn a_server_without_ranges_sends_one_stream() {
+async fn file_is_read_as_one_stream_if_the_server_ignores_ranges() {
     let data = noise(9 * BLOCK + 1, 1);
     let d = data.clone();
     let server = Server::start(move |_| Reply::sized("200 OK", &d)).await;
@@ -147,7 +147,7 @@ async fn a_server_without_ranges_sends_one_stream() {
     assert_eq!((node.bytes(), server.requests().len()), (data.clone(), 1));
     assert_eq!(node.counters.load(), (data.len() as u64, 0));
 
-    // With a part held already, the stream is passed over up to the gap, and left after it.
+    // If some blocks are held, the stream is skipped up to the missing block, and abandoned after it.
     let node = Node::with_file(&data);
     for block in [0, 1, 2, 4, 5, 6, 7, 8, 9] {
         node.write(
@@ -165,7 +165,7 @@ async fn a_server_without_ranges_sends_one_stream() {
 }
 
 #[tokio::test]
-async fn chunked_encoding_without_a_length() {
+async fn chunked_response_without_a_content_length_is_downloaded() {
     let data = noise(2 * BLOCK + 9, 1);
     let d = data.clone();
     let server = Server::start(move |_| {
@@ -181,7 +181,7 @@ async fn chunked_encoding_without_a_length() {
 }
 
 #[tokio::test]
-async fn an_unknown_total_falls_back_to_one_stream() {
+async fn range_response_without_a_total_size_falls_back_to_one_stream() {
     let data = noise(5 * BLOCK, 1);
     let d = data.clone();
     let server = Server::start(move |r| match r.range() {
@@ -198,7 +198,7 @@ async fn an_unknown_total_falls_back_to_one_stream() {
 }
 
 #[tokio::test]
-async fn blocks_are_there_before_the_file_is() {
+async fn blocks_are_held_before_the_file_is_complete() {
     let data = noise(4 * BLOCK, 1);
     let release = Arc::new(Notify::new());
     let (d, wait) = (data.clone(), release.clone());
@@ -242,12 +242,12 @@ async fn redirects_are_followed_and_remembered() {
     assert_eq!(node.bytes(), data);
     assert_eq!(storage.served(), data.len() as u64);
     assert_eq!(storage.requests()[0].path, "/blob?sig=s3cret");
-    // Until the first answer is there, nobody else asks: a signed URL is made once.
+    // No other request starts before the first response arrives, so only one signed URL is issued.
     assert_eq!(front.requests().len(), 1);
 }
 
 #[tokio::test]
-async fn an_expired_signed_url_is_asked_for_again() {
+async fn expired_signed_url_is_requested_again_from_the_origin() {
     expires_with("403 Forbidden").await;
     expires_with("400 Bad Request").await;
 }

@@ -1,5 +1,5 @@
-//! What the environment decides: proxies and trusted certificates. Both are read when a process makes its
-//! first connection, so that each case is a process of its own: this test binary again, with other variables.
+//! Tests of the environment's proxies and trusted certificates. Both are read at a process's first connection, so each
+//! case runs this test binary again with other variables.
 
 use super::{
     server::{Server, good},
@@ -16,8 +16,7 @@ fn data() -> Vec<u8> {
     noise(5 * BLOCK, 7)
 }
 
-/// The part of the tests below that runs in a process of its own: acquires [`data`] from where the parent
-/// says.
+/// The body of a child process: downloads [`data`] from the URL that the parent gives it.
 async fn child(url: String) {
     let node = Node::with_file(&data());
     let result = match &url[..5] {
@@ -87,7 +86,7 @@ async fn proxies_are_honoured() {
 }
 
 #[tokio::test]
-async fn proxy_gets_its_login_and_errors_name_it_without_that() {
+async fn proxy_receives_its_login_and_errors_name_the_proxy_without_the_login() {
     let proxy = Server::start(|_| server::Reply::new("not HTTP", Vec::new())).await;
     let variable = format!("http://user:s3cret@{}", proxy.address);
     let says = text(&run_child("http://model-source.invalid/f", &[("HTTP_PROXY", &variable)]).await);
@@ -100,7 +99,7 @@ async fn proxy_gets_its_login_and_errors_name_it_without_that() {
 }
 
 #[tokio::test]
-async fn refused_tunnel_names_its_remedy() {
+async fn refused_proxy_tunnel_error_suggests_a_remedy() {
     for (status, remedy) in [("407 Login", "USER:PASSWORD"), ("403 Forbidden", "NO_PROXY")] {
         let proxy = Server::start(move |_| server::Reply::sized(status, b"")).await;
         let says = text(
@@ -137,7 +136,7 @@ async fn refusal_names_the_proxy() {
 }
 
 #[tokio::test]
-async fn object_store_names_an_unknown_authority_and_takes_aws_ca_bundle() {
+async fn object_store_error_names_an_unknown_ca_and_aws_ca_bundle_is_honored() {
     let ((server, ca), bundle) = (tls_server().await, tempfile::NamedTempFile::new().unwrap());
     std::fs::write(bundle.path(), format!("\u{feff}{ca}")).unwrap();
     let endpoint = format!("https://{}", server.address);
@@ -166,7 +165,7 @@ async fn object_store_names_an_unknown_authority_and_takes_aws_ca_bundle() {
 }
 
 #[tokio::test]
-async fn hub_is_asked_again_for_as_long_as_it_says_so_with_the_current_token() {
+async fn hub_request_is_repeated_with_the_current_token_while_the_hub_asks_to_retry() {
     let token = tempfile::NamedTempFile::new().unwrap();
     let (path, repeats) = (token.path().to_owned(), 2 * limits::MAX_REDIRECTS);
     std::fs::write(&path, "old").unwrap();
@@ -222,7 +221,7 @@ async fn download_outlasts_an_empty_token_file() {
 }
 
 #[tokio::test]
-async fn expired_keys_are_replaced_from_their_file() {
+async fn expired_keys_are_reloaded_from_the_credential_file() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let path = file.path().to_owned();
     let store = Server::start(move |request| {
@@ -255,7 +254,7 @@ async fn expired_keys_are_replaced_from_their_file() {
     assert!(node.bytes() == data());
 }
 
-/// A server with a certificate for 127.0.0.1 from a CA that nobody knows, and that CA.
+/// Returns a server with a certificate for 127.0.0.1 from an untrusted CA, and that CA's PEM.
 async fn tls_server() -> (Server, String) {
     tls_server_with(rustls::crypto::aws_lc_rs::default_provider()).await
 }
@@ -286,7 +285,7 @@ async fn tls_server_with(provider: rustls::crypto::CryptoProvider) -> (Server, S
 }
 
 #[tokio::test]
-async fn every_first_hello_fits_one_packet_although_the_server_asks_for_a_post_quantum_exchange() {
+async fn first_tls_client_hello_fits_one_packet_with_a_post_quantum_server() {
     /// The payload of a TCP segment with timestamps, at the smallest MTU of IPv6.
     const SEGMENT_BYTES: usize = 1208;
     let mut provider = rustls::crypto::aws_lc_rs::default_provider();
@@ -314,7 +313,7 @@ async fn every_first_hello_fits_one_packet_although_the_server_asks_for_a_post_q
         output = run_child(&url, &environment) => succeeded(&output),
         () = relay => {}
     }
-    // Later connections must not reuse what the first has learned.
+    // Later connections must not grow their ClientHello with what the first one learned about the server.
     let sizes = sizes.lock();
     assert!(
         sizes.len() > 1 && sizes.iter().all(|size| *size <= SEGMENT_BYTES),
@@ -323,7 +322,7 @@ async fn every_first_hello_fits_one_packet_although_the_server_asks_for_a_post_q
 }
 
 #[tokio::test]
-async fn certificates_are_checked_against_the_system() {
+async fn server_certificate_is_checked_against_the_system_cas() {
     let (server, ca) = tls_server().await;
     let url = server.url("f").replace("http:", "https:");
     let node = Node::with_file(&data());

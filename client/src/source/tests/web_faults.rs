@@ -1,4 +1,4 @@
-//! From web servers that misbehave in every way seen in the field.
+//! Downloads from web servers that misbehave.
 
 use super::{
     server::{Piece, Reply, Server, good},
@@ -6,7 +6,7 @@ use super::{
 };
 use std::time::Instant;
 
-/// A server that answers request number `n` with `fault(n)`, and properly where that is `None`.
+/// A server that responds to request number `n` with `fault(n)`, and correctly if that is `None`.
 async fn faulty(
     data: &[u8],
     fault: impl Fn(usize, &server::Request) -> Option<Reply> + Send + Sync + 'static,
@@ -15,7 +15,7 @@ async fn faulty(
     Server::start(move |r| fault(r.number, r).unwrap_or_else(|| good(&data, "\"v1\"", r))).await
 }
 
-/// Runs against a server whose every answer is `head` and `body`; nothing may be held afterwards.
+/// Downloads from a server that always responds with `head` and `body`, and asserts that no block is held afterwards.
 async fn always(head: &str, body: &[u8]) -> (Server, Result<Seal, TaskFailure>) {
     let data = noise(4 * BLOCK, 1);
     let (head, body) = (head.to_owned(), body.to_vec());
@@ -34,7 +34,7 @@ async fn always(head: &str, body: &[u8]) -> (Server, Result<Seal, TaskFailure>) 
 }
 
 #[tokio::test]
-async fn refusals_are_final_and_asked_for_once() {
+async fn permanent_error_statuses_are_not_retried() {
     for (status, code) in [
         ("404 Not Found", "source_not_found"),
         ("410 Gone", "source_not_found"),
@@ -53,7 +53,7 @@ async fn refusals_are_final_and_asked_for_once() {
 
 #[tokio::test]
 async fn an_error_page_is_never_written() {
-    // Of exactly the size that was asked for.
+    // The error page has exactly the requested size.
     let page = vec![b'<'; 2 * BLOCK];
     let (server, result) = always("500 Internal Server Error", &page).await;
     failed(
@@ -73,7 +73,7 @@ async fn an_error_page_is_never_written() {
 }
 
 #[tokio::test]
-async fn answers_that_do_not_fit_the_request() {
+async fn responses_that_do_not_match_the_requested_range_are_rejected() {
     let size = 4 * BLOCK;
     let wanted = 2 * BLOCK;
     let body = vec![7; wanted];
@@ -126,7 +126,7 @@ async fn answers_that_do_not_fit_the_request() {
 }
 
 #[tokio::test]
-async fn temporary_faults_are_ridden_out() {
+async fn download_succeeds_after_temporary_server_errors() {
     let data = noise(6 * BLOCK, 1);
     let node = Node::with_file(&data);
     let server = faulty(&data, |n, _| match n {
@@ -177,7 +177,7 @@ async fn retry_after_is_honoured_and_bounded() {
     assert_eq!(server.requests().len(), 1);
 }
 
-/// The head of a correct answer to the first request of a file of `size` bytes.
+/// The status and headers of a correct response to the first request for a file of `size` bytes.
 fn first_range(size: usize) -> String {
     format!(
         "206 Partial Content\nETag: \"v1\"\nContent-Range: bytes 0-{}/{size}\nContent-Length: {}",
@@ -187,11 +187,11 @@ fn first_range(size: usize) -> String {
 }
 
 #[tokio::test]
-async fn a_cut_range_goes_on_at_the_block_boundary() {
+async fn interrupted_range_resumes_at_the_block_boundary() {
     let data = noise(4 * BLOCK, 1);
     let d = data.clone();
     let server = faulty(&data, move |n, _| {
-        // One block and a half, then the connection is gone.
+        // Send one and a half blocks, then close the connection.
         let part = Piece::Bytes(d[..BLOCK + BLOCK / 2].to_vec());
         (n == 0).then(|| Reply::new(&first_range(d.len()), vec![part, Piece::Cut]))
     })
@@ -237,7 +237,7 @@ async fn download_advances_although_every_response_is_cut_within_a_block() {
 }
 
 #[tokio::test]
-async fn a_stalled_connection_is_given_up() {
+async fn stalled_connection_times_out() {
     let data = noise(4 * BLOCK, 1);
     let d = data.clone();
     let server = faulty(&data, move |n, _| {
@@ -246,7 +246,7 @@ async fn a_stalled_connection_is_given_up() {
     })
     .await;
     let node = Node::with_file(&data);
-    // Long enough that only the server that stalls is given up, not this process when it stands still.
+    // The first timeout is long enough that a brief pause of this process does not trigger it.
     let waits = |no_progress_timeout| SourceConfig {
         no_progress_timeout,
         ..quick()
@@ -272,7 +272,7 @@ async fn a_stalled_connection_is_given_up() {
 }
 
 #[tokio::test]
-async fn a_connection_that_trickles_is_given_up() {
+async fn connection_below_the_minimum_rate_is_replaced() {
     let data = noise(4 * BLOCK, 1);
     let d = data.clone();
     let server = faulty(&data, move |n, _| {
@@ -300,7 +300,7 @@ async fn a_connection_that_trickles_is_given_up() {
 async fn range_on_a_far_slower_connection_is_requested_again() {
     let data = noise(8 * BLOCK, 1);
     let head = first_range(data.len());
-    // The first replacement is as slow.
+    // Request 4, which replaces the first slow request, is just as slow.
     let server = faulty(&data, move |n, _| {
         matches!(n, 0 | 4).then(|| Reply::new(&head, vec![Piece::Trickle]))
     })
@@ -328,7 +328,7 @@ async fn wrong_range_after_a_right_one_is_retried() {
 
 /// A source that takes every connection it can get, and sends nothing.
 #[tokio::test]
-async fn a_slow_source_takes_no_connection_from_others() {
+async fn stalled_source_does_not_starve_other_downloads_of_connections() {
     let data = noise(4 * BLOCK, 1);
     let d = data.clone();
     let slow = Server::start(move |r| {
@@ -374,7 +374,7 @@ async fn a_slow_source_takes_no_connection_from_others() {
 }
 
 #[tokio::test]
-async fn endless_bodies_end() {
+async fn endless_response_body_fails_with_a_size_mismatch() {
     let data = noise(2 * BLOCK, 1);
     for head in [
         "200 OK\nConnection: close".to_owned(),
@@ -397,7 +397,7 @@ async fn endless_bodies_end() {
 }
 
 #[tokio::test]
-async fn a_short_source_is_told_from_a_cut() {
+async fn chunked_body_that_ends_cleanly_but_early_is_a_size_mismatch() {
     let data = noise(3 * BLOCK, 1);
     let d = data.clone();
     let server = Server::start(move |_| {
@@ -418,11 +418,11 @@ async fn a_short_source_is_told_from_a_cut() {
 }
 
 #[tokio::test]
-async fn without_ranges_a_cut_begins_anew_but_not_for_ever() {
+async fn interrupted_stream_restarts_only_while_it_makes_progress() {
     let data = noise(6 * BLOCK, 1);
     let head = format!("200 OK\nContent-Length: {}", data.len());
     let (d, h) = (data.clone(), head.clone());
-    // Each answer gets one block further than the one before.
+    // Each response gets one block further than the one before.
     let server = Server::start(move |r| {
         let end = ((r.number + 1) * BLOCK + 3).min(d.len());
         Reply::new(&h, vec![Piece::Bytes(d[..end].to_vec()), Piece::Cut])
@@ -432,7 +432,7 @@ async fn without_ranges_a_cut_begins_anew_but_not_for_ever() {
     node.acquire_from(&server.url("f")).await.unwrap();
     assert_eq!((node.bytes(), server.requests().len()), (data.clone(), 6));
 
-    // Always cut half-way.
+    // This server always closes the connection halfway.
     let d = data.clone();
     let server =
         Server::start(move |_| Reply::new(&head, vec![Piece::Bytes(d[..3 * BLOCK].to_vec()), Piece::Cut]))
@@ -469,7 +469,7 @@ async fn a_server_that_refuses_its_own_etag_is_read_without_the_condition() {
         .iter()
         .filter(|r| r.header("if-match") == Some("\"v1\""))
         .count();
-    // Only those that began before the first refusal.
+    // Only requests that started before the first refusal carry the condition.
     assert!(
         (1..requests.len() / 3).contains(&refused),
         "{refused} of {}",
@@ -478,15 +478,15 @@ async fn a_server_that_refuses_its_own_etag_is_read_without_the_condition() {
 }
 
 #[tokio::test]
-async fn a_proxy_that_wants_a_login_is_named() {
+async fn proxy_authentication_error_names_the_proxy_variable() {
     let (_, result) = always("407 Proxy Authentication Required", b"").await;
     failed(result, "source_refused", false, &["HTTP_PROXY"]);
 }
 
 #[tokio::test]
-async fn a_source_that_changes_is_left() {
+async fn versions_are_never_mixed_if_the_source_changes_during_the_download() {
     let data = noise(8 * BLOCK, 1);
-    // The server honours If-Match …
+    // The server honors `If-Match`.
     let server = faulty(&data, |n, r| {
         (n > 0).then(|| good(&noise(8 * BLOCK, 2), "\"v2\"", r))
     })
@@ -500,7 +500,7 @@ async fn a_source_that_changes_is_left() {
     );
     assert_eq!(node.held(), [0; 0]);
 
-    // … or ignores it, and shows another tag …
+    // The server ignores `If-Match`, and sends another ETag.
     let other = noise(8 * BLOCK, 2);
     let server = faulty(&data, move |n, r| {
         let (a, b) = r.range()?;
@@ -519,7 +519,7 @@ async fn a_source_that_changes_is_left() {
     );
     assert_eq!(node.held(), [0; 0]);
 
-    // … or has only dates, which may be those of two mirrors. The file then comes from one response.
+    // The server sends only dates, which may be those of two mirrors. The file is then read from one response.
     let (d, later) = (data.clone(), noise(8 * BLOCK, 2));
     let server = Server::start(move |r| {
         let Some((a, b)) = r.range() else {
@@ -548,7 +548,7 @@ async fn a_source_that_changes_is_left() {
 }
 
 #[tokio::test]
-async fn a_wrong_checksum_over_http() {
+async fn http_download_with_a_wrong_checksum_fails_and_is_discarded() {
     let data = noise(4 * BLOCK, 1);
     let server = Server::good(noise(4 * BLOCK, 2)).await;
     let node = Node::with_file(&data);
@@ -562,7 +562,7 @@ async fn a_wrong_checksum_over_http() {
 }
 
 #[tokio::test]
-async fn ranges_refused_half_way_are_retried() {
+async fn range_request_that_gets_the_whole_file_midway_is_retried() {
     let data = noise(8 * BLOCK, 1);
     let d = data.clone();
     let server = faulty(&data, move |n, _| {
@@ -578,7 +578,7 @@ async fn ranges_refused_half_way_are_retried() {
 }
 
 #[tokio::test]
-async fn redirects_that_are_not_followed() {
+async fn unsafe_looping_and_incomplete_redirects_are_refused() {
     let data = noise(BLOCK, 1);
     let redirect = |to: &str| {
         let to = to.to_owned();
@@ -601,7 +601,7 @@ async fn redirects_that_are_not_followed() {
         );
         assert!(!failure.message.contains("u:p"));
     }
-    // Not even to a place that is allowed: the credentials would be sent.
+    // A URL with credentials is refused even on an allowed server, because they would be sent.
     let d = data.clone();
     let server = Server::start(move |r| match r.path.as_str() {
         "/f" => {
@@ -633,7 +633,7 @@ async fn redirects_that_are_not_followed() {
 }
 
 #[tokio::test]
-async fn nobody_listens() {
+async fn refused_connection_fails_as_source_unavailable_after_retries() {
     let data = noise(BLOCK, 1);
     let node = Node::with_file(&data);
     let gone = mooncake_testing::reserve_port();
@@ -665,7 +665,7 @@ async fn canceling_a_stalled_download_is_prompt_and_keeps_blocks() {
     let mut progress = node.artifact.progress();
     let task = node.task(&[&server.url("f")], &[&server.url("")]);
     let (result, ()) = tokio::join!(acquire(task, patient, cancel.clone()), async {
-        // The stalled request is the first; the others may be through.
+        // Only the first request stalls. Wait until the second has delivered its blocks.
         while !node.artifact.has(2) || !node.artifact.has(3) {
             progress.changed().await.unwrap();
         }
