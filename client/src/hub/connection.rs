@@ -25,22 +25,23 @@ use tokio::{
 };
 
 const MAX_CONNECTIONS: usize = 1024;
-/// At that limit, a new connection replaces one that has had no request for this long.
+/// At the connection limit, a new connection replaces one that has had no request for this long.
 const MIN_IDLE: Duration = Duration::from_millis(500);
-/// Head and body together.
+/// The maximum size of a request, head and body together.
 const MAX_REQUEST_BYTES: usize = 256 << 10;
 const MAX_HEADERS: usize = 100;
-/// For a handshake, a whole request including the idle time before it, and each write.
+/// The timeout for a TLS handshake, for a whole request including the idle time before it, and for each write.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
-/// `huggingface_hub` gives up after 10 s of silence.
+/// The interval between keepalive responses. `huggingface_hub` gives up after 10 s of silence.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// Not 102: Python's `http.client` skips only this interim status.
+/// The interim response that keeps a client waiting. It is 100 instead of 102, because Python's `http.client` skips
+/// only that status.
 const KEEPALIVE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
-/// Parts of the user agents that are known to accept those. Python's own client sends none.
+/// Substrings of the user agents that are known to accept interim responses. Python's own client sends no user agent.
 const PATIENT_AGENTS: [&str; 4] = ["hf_hub/", "python", "curl/", "llama-cpp"];
 /// `huggingface_hub` 0.x uses `http.client`, which accepts 100 interim responses. A redirect restarts its count.
 const LEGACY_KEEPALIVES: usize = 90;
-/// Node.js rejects interim responses, and waits 300 s for a final one.
+/// How long a Node.js client is kept waiting. It rejects interim responses, and waits 300 s for a final one.
 const FETCH_WAIT: Duration = Duration::from_secs(280);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
@@ -49,7 +50,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 struct Idle(Mutex<BTreeMap<(Instant, u64), oneshot::Sender<()>>>);
 
 impl Idle {
-    /// Runs `wait`, unless the connection has to make way for a new one first.
+    /// Runs `wait` while the connection counts as idle. Fails if it is closed meanwhile to admit a new connection.
     async fn during<T>(&self, wait: impl Future<Output = io::Result<T>>) -> io::Result<T> {
         let (key, (close, closed)) = ((Instant::now(), rand::random()), oneshot::channel());
         self.0.lock().insert(key, close);
@@ -79,7 +80,8 @@ pub(super) fn agent(request: &Request<Bytes>) -> String {
         .to_ascii_lowercase()
 }
 
-/// How to keep a client waiting: whether it gets interim responses, and when it is redirected to ask again.
+/// How to keep a client waiting: whether it gets interim responses, and after how long it is redirected so that it
+/// retries.
 fn patience(request: &Request<Bytes>) -> (bool, Duration) {
     let agent = agent(request);
     let is_patient = agent.is_empty() || PATIENT_AGENTS.iter().any(|known| agent.contains(known));
@@ -133,7 +135,8 @@ impl Hub {
         }
     }
 
-    /// Keeps the client waiting until the response is ready. `buffer` takes what it sends meanwhile.
+    /// Handles a request, and keeps the client waiting until the response is ready. Data that it sends meanwhile goes
+    /// into `buffer`.
     async fn respond(
         self: &Arc<Self>,
         connection: &Connection,
@@ -160,7 +163,7 @@ impl Hub {
             .path_and_query()
             .map_or("", |target| target.as_str());
         let location = match request.headers().contains_key("prefer") {
-            // This also works below a proxy's path prefix, but `huggingface_hub` cannot resolve it.
+            // A relative URL also works below a proxy's path prefix, but `huggingface_hub` cannot resolve one.
             true => format!(
                 "./{}",
                 target
@@ -291,7 +294,7 @@ fn parse(buffer: &mut BytesMut) -> Result<Option<Request<Bytes>>, Reply> {
     }
 }
 
-/// Parses every request in the data, with its route and range.
+/// Fuzz target: parses every request in the data, with its route and range.
 pub(crate) fn fuzz(data: &[u8]) {
     let mut buffer = BytesMut::from(data);
     while let Ok(Some(request)) = parse(&mut buffer) {

@@ -23,22 +23,25 @@ use std::{
 };
 use tokio::{io::Interest, net::TcpStream};
 
-/// How long one response keeps a thread before others get it.
+/// How long one response may occupy a thread before it yields to others.
 const TIME_SLICE: Duration = Duration::from_millis(50);
-/// How long that thread waits for a full socket. Fast readers thus avoid a thread switch per write.
+/// How long a sending thread waits for a full socket to become writable. Fast readers thus avoid a thread switch per
+/// write.
 const SOCKET_WAIT_MS: i32 = 2;
-/// What a socket queues beyond its window. Megabytes per reader would leave the processor's cache before they are sent.
+/// The limit on unsent bytes in a socket (`TCP_NOTSENT_LOWAT`). Megabytes per reader would fall out of the CPU cache
+/// before they are sent.
 const UNSENT_BYTES: u32 = 128 << 10;
 
 pub(super) struct FileRange {
     artifact: Arc<LocalCopy>,
     index: usize,
-    /// Not sent yet.
+    /// The byte range that has not been sent yet.
     range: Range<u64>,
     file: Box<PublishedFile>,
 }
 
-/// `computed` is the file's hash, if its manifest has none. `None` if the copy turns out to be damaged. Blocking.
+/// Builds the response for one file. `computed` is the file's hash, if its manifest has none. Returns `None` if the
+/// copy turns out to be damaged. Blocking.
 pub(super) fn reply(
     part: &Part,
     index: usize,
@@ -105,7 +108,8 @@ fn described(reply: Reply, etag: &str, size: u64) -> Reply {
         .header("accept-ranges", "bytes")
 }
 
-/// A small file is verified before the response begins, so that its client gets an error or waits for the repair.
+/// Opens a published file. A small file is verified before the response begins, so that its client gets an error or
+/// waits for the repair.
 fn open(artifact: &Arc<LocalCopy>, index: usize) -> io::Result<PublishedFile> {
     let mut file = artifact.open_published(index)?;
     if let size_bytes @ 1..=PIECE_BYTES = artifact.manifest().files[index].size_bytes {
@@ -115,7 +119,7 @@ fn open(artifact: &Arc<LocalCopy>, index: usize) -> io::Result<PublishedFile> {
     Ok(file)
 }
 
-/// `None` unless the header is a single valid range; RFC 9110 lets a server ignore it then.
+/// Parses a `Range` header. `None` unless it is a single valid range; RFC 9110 lets a server ignore any other.
 pub(super) fn parse_range(header: &str, size: u64) -> Option<Range<u64>> {
     let number = |text: &str| text.parse::<u64>().ok();
     Some(match header.strip_prefix("bytes=")?.split_once('-')? {
@@ -193,7 +197,8 @@ fn poll_writable(socket: &impl AsRawFd, wait_ms: i32) -> io::Result<()> {
         events: libc::POLLOUT,
         revents: 0,
     };
-    // SAFETY: `entry` is one valid `pollfd` for the length of the call.
+    // SAFETY: `entry` is a local `pollfd` that is borrowed exclusively for the call, and the count is 1. `socket` is
+    // borrowed, so its descriptor stays open.
     match unsafe { libc::poll(&mut entry, 1, wait_ms) } {
         0 => Err(ErrorKind::WouldBlock.into()),
         _ => Ok(()),

@@ -25,7 +25,8 @@ use tokio::{
     time::Instant,
 };
 
-/// The blocks that are hashed concurrently, per four cores. The same slots serve for all other blocking work here.
+/// The number of blocks that are hashed concurrently, per four cores. This module's other blocking work uses the same
+/// slots.
 pub(super) const BLOCKING_CALLS: usize = 4;
 const FILE: &str = ".mooncake/hashes";
 const KIND: Kind = Kind {
@@ -38,16 +39,17 @@ const BACKGROUND_NICENESS: i32 = 10;
 
 pub(super) struct Hashes {
     store: Store,
-    /// By [`content_key`]. A leaf lock.
+    /// The computed SHA-256 of each file, by [`content_key`]. A leaf lock.
     known: Mutex<HashMap<Digest, Digest>>,
-    /// By the artifact's id: when its hashing began, and a channel that closes at the end. A leaf lock.
+    /// The copies that are being hashed, by id: when hashing began, and a channel that closes when it ends. A leaf
+    /// lock.
     running: Mutex<HashMap<u64, (Instant, watch::Sender<()>)>>,
     threads: Semaphore,
     /// Held while the file is written.
     writer: Mutex<()>,
 }
 
-/// The hashing of one version. It has priority for as long as one of these exists.
+/// A handle for waiting on the hashing of one version. The hashing runs at normal priority while such a handle exists.
 pub(super) struct Pending {
     pub(super) started: Instant,
     end: watch::Receiver<()>,
@@ -79,7 +81,8 @@ fn thread_count(store: &Store) -> usize {
     BLOCKING_CALLS * store.resources().limits.scale
 }
 
-/// Uses a new thread, because an unprivileged one cannot raise its priority again. `None` if none can be started.
+/// Runs `work` at low priority. It uses a new thread, because an unprivileged thread cannot raise its priority again.
+/// `None` if no thread can be started.
 fn at_low_priority<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     let run = move || {
         // On Linux this applies to the calling thread alone.
@@ -90,7 +93,7 @@ fn at_low_priority<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static)
 }
 
 impl Hashes {
-    /// Blocking.
+    /// Loads the stored hashes. Blocking.
     pub(super) fn open(store: Store) -> Arc<Self> {
         let read = || -> anyhow::Result<_> {
             let bytes = durable::read(&store.root().join(FILE), KIND)?;
@@ -112,7 +115,7 @@ impl Hashes {
         self.known.lock().get(&key).copied()
     }
 
-    /// Starts or joins the hashing of the version, unless nothing is missing. Blocking.
+    /// Starts or joins the hashing of the version. `None` if all of its hashes are known. Blocking.
     pub(super) fn compute(self: &Arc<Self>, artifact: &Arc<LocalCopy>) -> Option<Pending> {
         let missing =
             Vec::from_iter(content_keys(artifact).filter(|(_, key)| !self.known.lock().contains_key(key)));
@@ -150,7 +153,7 @@ impl Hashes {
         self.running.lock().remove(&artifact.id);
     }
 
-    /// `None` if the copy is damaged or gone.
+    /// Computes one file's SHA-256. `None` if the copy is damaged or gone.
     async fn hash(
         &self,
         artifact: &Arc<LocalCopy>,

@@ -17,7 +17,7 @@ use std::{
     sync::Arc,
 };
 
-/// The cluster keeps no dates of commits, and some clients need one.
+/// A placeholder date. The cluster keeps no commit dates, but some clients need one.
 const NO_DATE: &str = "1970-01-01T00:00:00.000Z";
 const MAX_CARD_BYTES: u64 = 1 << 20;
 
@@ -28,14 +28,14 @@ pub(super) struct Part {
     pub(super) root: String,
 }
 
-/// The files that a client is told about.
+/// The files of a commit that are listed to a client.
 pub(super) struct Listing<'a> {
     commit: &'a str,
-    /// By path: the size and the checksum, which is a digest unless that has yet to be computed.
+    /// The size and checksum of each file, by path. The checksum is a digest, unless that has yet to be computed.
     files: BTreeMap<&'a str, (u64, Checksum)>,
-    /// Each entry gets a last commit.
+    /// Whether each entry includes its last commit.
     pub(super) expand: bool,
-    /// The client would remember the listing for good, although more files or hashes may come.
+    /// Whether the client must be kept from caching the listing, because more files or hashes may follow.
     pub(super) is_provisional: bool,
 }
 
@@ -103,7 +103,7 @@ fn card_field<'a>(card: &'a str, key: &str) -> Option<&'a str> {
     (is_word && !matches!(word, "" | "null")).then_some(word)
 }
 
-/// Blocking.
+/// Reads the start of the model card, `README.md`. Blocking.
 fn card(parts: &[Part]) -> Option<String> {
     let (part, index) = parts
         .iter()
@@ -129,10 +129,10 @@ impl Part {
     }
 }
 
-/// The branches and tags that resolve on this node. `main` is the commit that it serves as that.
+/// Lists the branches and tags that resolve on this node. `main` is the commit that the node serves as `main`.
 pub(super) fn refs(names: &Names<'_>, main: Option<&str>) -> Reply {
     let describe = |kind: &str, name: &str, commit: &str| json!({"name": name, "ref": format!("refs/{kind}/{name}"), "targetCommit": commit});
-    // A hub does not say which kind of name it resolved.
+    // A hub does not say whether a name is a branch or a tag, so all names except `main` are listed as tags.
     let others = names.refs().into_iter().filter(|name| *name != MAIN);
     let tags = others.filter_map(|name| Some(describe("tags", name, names.resolve(name)?.id)));
     let branches = Vec::from_iter(main.map(|commit| describe("heads", MAIN, commit)));
@@ -167,7 +167,7 @@ impl<'a> Listing<'a> {
         self.files.values().any(|(_, checksum)| !checksum.is_digest())
     }
 
-    /// Blocking.
+    /// The response of the model info endpoint. Blocking.
     pub(super) fn info(&self, offer: &Offer, parts: &[Part]) -> Reply {
         let siblings = self.files.iter().map(|(path, (size, checksum))| {
             let ids = FileIds::new(self.commit, *size, checksum);
@@ -215,7 +215,7 @@ impl<'a> Listing<'a> {
         let Some(last) = entries.last_mut() else {
             return Reply::no_entry(dir);
         };
-        // `huggingface_hub` stores no listing that has an invalid Xet hash, and it ignores an empty one otherwise.
+        // An empty Xet hash keeps `huggingface_hub` from caching the listing, and has no other effect on it.
         if self.is_provisional {
             last.xet_hash = Some(String::new());
         }
@@ -268,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_front_matter_of_a_card_counts() {
+    fn card_field_is_read_only_from_the_front_matter() {
         for (card, expected) in [
             (
                 "---\nlicense: mit\npipeline_tag: fill-mask\n---\n",

@@ -52,15 +52,16 @@ pub(crate) fn blocking_calls(limits: &crate::budget::Limits) -> usize {
     limits.hub_threads() + hashes::BLOCKING_CALLS * limits.scale
 }
 
-/// How long after the hashing of a version began a listing still waits for it, if its client can do without.
+/// How long a listing waits for optional hashes, counted from the start of the version's hashing.
 const HASH_WAIT: Duration = Duration::from_secs(2);
 /// How long a request waits for the repair of a damaged copy.
 const REPAIR_WAIT: Duration = Duration::from_secs(30);
 /// How long a request waits for the reread of a changed file, which spares its client a response that ends early.
 const REREAD_WAIT: Duration = Duration::from_secs(3);
-/// How long a request waits for a commit's listing if it can do without.
+/// How long a request waits for a commit's listing if it can be served without one.
 const OPTIONAL_WAIT: Duration = Duration::from_secs(5);
-/// Pulls for one request. A pull that it joined may bring other files, and eviction may take them again.
+/// The maximum number of pulls for one request. One may not be enough: a pull that the request joined may bring other
+/// files, and eviction may remove files again.
 const MAX_PULL_ROUNDS: usize = 4;
 
 pub(crate) struct Hub {
@@ -76,7 +77,7 @@ pub(crate) struct Hub {
 }
 
 impl Hub {
-    /// Blocking.
+    /// Creates the endpoint, and loads the stored hashes. Blocking.
     pub(crate) fn new(
         store: Store,
         publisher: Arc<Publisher>,
@@ -124,7 +125,7 @@ impl Hub {
                     .await?
             }
         };
-        // The token may have been revoked during a pull, and the repository renamed.
+        // Check access again, because the token may have been revoked, or the repository renamed, during a pull.
         self.check_scope(&self.authenticate(connection, request)?, &route.repo)?;
         if let (reply::Body::File(file), &Method::GET) = (&reply.body, request.method()) {
             self.access_log.record(&caller, connection.peer, file.download());
@@ -132,7 +133,7 @@ impl Hub {
         Ok(reply)
     }
 
-    /// The response is the same whether or not the node has the repository.
+    /// Fails if the repository is outside the caller's scope. The response does not reveal whether the node has it.
     fn check_scope(&self, caller: &Caller, repo: &str) -> Result<(), Reply> {
         let catalog = self.publisher.catalog().borrow().clone();
         let is_visible = || {
@@ -161,7 +162,7 @@ impl Hub {
         })
     }
 
-    /// The routes that name no revision. They work for a repository that has no `main` here.
+    /// Handles the routes that name no revision. They work even for a repository that has no `main` on this node.
     async fn repository(self: &Arc<Self>, route: &Route, caller: &Caller) -> Result<Reply, Reply> {
         let main = self.offer(route, caller).await;
         let catalog = self.publisher.catalog().borrow().clone();
@@ -176,7 +177,8 @@ impl Hub {
         })
     }
 
-    /// Resolves the route's revision: on this node if it has what the name means, and otherwise through the leader.
+    /// Resolves the route's revision: locally if this node has the commit that it names, and otherwise through the
+    /// leader.
     async fn offer(self: &Arc<Self>, route: &Route, caller: &Caller) -> Result<Offer, Reply> {
         let (repo, revision) = (route.repo.as_str(), route.revision.as_str());
         let mut offer = Offer {
@@ -251,7 +253,7 @@ impl Hub {
     }
 
     /// Whether the node's trusted keys accept the commit's signature. A node without keys can move a name to a commit
-    /// that they refuse, and the version that is already here must then go on being served.
+    /// that these keys refuse, and this node must then keep serving the version that it has.
     async fn would_stage(self: &Arc<Self>, caller: &Caller, tree: &Arc<CommitTree>) -> bool {
         let (Some(verifier), signature) = (self.publisher.verifier(), tree.file(SIGNATURE_FILE)) else {
             return true;
@@ -394,7 +396,8 @@ impl Hub {
         }
         let (hub, expand) = (self.clone(), route::expands(request));
         let agent = connection::agent(request);
-        // An engine should not wait for hashes that it does not use. The command line of its library verifies with them.
+        // An engine that uses the library should not wait for hashes that it ignores. The library's CLI needs them to
+        // verify files.
         let is_library = agent.contains("hf_hub/") && !agent.contains("huggingface-cli");
         let needs_hashes = matches!(resource, Resource::Tree { .. } | Resource::Paths(_)) && !is_library;
         self.await_hashes(&offer, needs_hashes).await?;
@@ -403,7 +406,7 @@ impl Hub {
             if parts.len() < offer.versions.len() && offer.listed_tree().is_none() {
                 return Reply::unavailable("a copy was removed meanwhile. Try again");
             }
-            // A client that has the files in its own cache asks for nothing else.
+            // Count the listing as a use, because a client that has the files in its own cache requests nothing else.
             parts.iter().for_each(|part| part.artifact.note_use());
             let mut listing = Listing::new(&offer, &parts, &hub.hashes);
             if needs_hashes && listing.lacks_hashes() {
@@ -422,7 +425,8 @@ impl Hub {
         reply.await.map_err(Reply::unavailable)
     }
 
-    /// Has the files without a digest hashed. Unless their hashes are `required`, waits only if that is quick.
+    /// Starts hashing the files that have no digest. Waits for the result if it is `required`, and otherwise only
+    /// briefly.
     async fn await_hashes(self: &Arc<Self>, offer: &Offer, required: bool) -> Result<(), Reply> {
         let (hub, versions) = (self.clone(), offer.versions.clone());
         let start = move || {
@@ -477,7 +481,8 @@ impl Hub {
                         return Ok(reply.header("x-repo-commit", commit));
                     }
                 }
-                // The cluster does not repair the only copy of what it may evict.
+                // The cluster does not repair the only copy of a pulled version, which it may evict anyway. So pull the
+                // file again.
                 Some(entry) if offer.may_pull && entry.is_pulled() => {
                     let file = TreeFile {
                         path: path.into(),
@@ -515,7 +520,7 @@ impl Hub {
         )))
     }
 
-    /// `None` if the copy has gone or is damaged.
+    /// Builds the response for a file of a staged version. `None` if the copy is gone or damaged.
     async fn open(
         self: &Arc<Self>,
         entry: Entry,
@@ -526,7 +531,7 @@ impl Hub {
         let look = self.blocking(move || {
             let part = hub.parts(&[entry]).pop()?;
             let index = part.find(&path)?;
-            // Opening the file reports an error.
+            // Ignore an error here, because opening the file reports it.
             let reread = part.artifact.check_file(index).unwrap_or_default();
             Some((part, index, reread))
         });
@@ -545,7 +550,7 @@ impl Hub {
         reply.await.map_err(Reply::unavailable)
     }
 
-    /// Responds for a file that the node lacks. `None` if it has been pulled.
+    /// Handles a request for a file that the node lacks. Returns `None` once the file has been pulled.
     async fn fetch(
         self: &Arc<Self>,
         offer: &Offer,
@@ -553,7 +558,7 @@ impl Hub {
         request: &Request<Bytes>,
         is_staged: impl Fn() -> bool,
     ) -> Result<Option<Reply>, Reply> {
-        // Without the commit, clients do not remember that the file is missing.
+        // This response omits the commit header, so that clients do not cache the file's absence.
         let not_staged = || {
             let message =
                 format!("{path:?} is not among the files of this commit that are staged on this node");
@@ -569,7 +574,8 @@ impl Hub {
                 ),
             )),
             Missing::Pull { file, is_listed } => {
-                // A client asks whether a file exists, or how large it is, without wanting it.
+                // A `HEAD` request only asks whether the file exists and how large it is, so respond without pulling
+                // it.
                 if let Some(reply) =
                     file::preview(file).filter(|_| is_listed && request.method() == Method::HEAD)
                 {
@@ -593,7 +599,7 @@ impl Hub {
         }
     }
 
-    /// The work keeps its slot until it ends, even if the caller is gone.
+    /// Runs `work` on a blocking thread. It keeps its thread slot until it ends, even if the caller is gone.
     async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
         let slot = self.threads.clone().acquire_owned().await;
         let task = tokio::task::spawn_blocking(move || {

@@ -12,9 +12,10 @@ pub(super) struct Offer {
     pub(super) commit: String,
     /// The versions on this node, the most useful first.
     pub(super) versions: Vec<Entry>,
-    /// They have every file of the commit.
+    /// Whether those versions together have every file of the commit.
     pub(super) is_whole: bool,
-    /// Only a version's revision says so, which its caller chose. Pull-through compares that with the hub's listing.
+    /// Whether the commit only seems whole, because of a revision name that a caller chose. Pull-through checks that
+    /// against the hub's listing.
     pub(super) is_presumed_whole: bool,
     pub(super) is_fallback: bool,
     pub(super) description: Revision,
@@ -26,18 +27,18 @@ pub(super) struct Offer {
 /// What to do about a file that no version on this node has.
 #[derive(Debug, PartialEq)]
 pub(super) enum Missing<'a> {
-    /// The commit does not have it, which a client may remember.
+    /// The commit does not have the file, and the client may cache that.
     Absent,
-    /// It is not listed here, but may be later.
+    /// The file is not listed on this node, but may be later.
     NotStaged,
-    /// If the pull fails, that is an error only for a listed file.
+    /// The file must be pulled. If the pull fails, that is an error only for a listed file.
     Pull { file: &'a TreeFile, is_listed: bool },
-    /// It is listed, but this caller cannot have it fetched.
+    /// The file is listed, but this caller may not trigger a pull.
     Refused,
 }
 
 impl Offer {
-    /// Takes the node's versions from what the name resolves to.
+    /// Fills in the offer from the local commit that the requested name resolves to.
     pub(super) fn set_local(&mut self, commit: &Commit<'_>) {
         self.commit = commit.id.to_owned();
         self.versions = commit.versions.iter().copied().cloned().collect();
@@ -59,7 +60,7 @@ impl Offer {
         self.tree = Some(tree);
     }
 
-    /// Replaces the presumption with what the listing shows, given the paths of the `staged` files.
+    /// Checks whether a commit that was presumed whole really is, by comparing its listing with the `staged` paths.
     pub(super) fn confirm(&mut self, staged: &HashSet<&str>) {
         if let Some(tree) = &self.tree {
             self.is_whole = tree.files.iter().all(|file| staged.contains(&*file.path));
@@ -76,10 +77,10 @@ impl Offer {
         !self.is_whole && self.versions.iter().all(Entry::awaits_weights)
     }
 
-    /// The whole commit, if that is listed rather than the staged files.
+    /// The commit's full listing, if clients get that instead of only the staged files.
     ///
-    /// Someone who staged one format does not want an engine to pull the others because it downloads every file. An
-    /// engine picks a quantization from the listing, though, and never takes them all.
+    /// If someone staged one format, the others are not listed, because an engine that downloads every file would pull
+    /// them. GGUF is the exception: an engine picks one quantization from the listing.
     pub(super) fn listed_tree(&self) -> Option<&CommitTree> {
         let is_chosen =
             |entry: &Entry| !entry.is_pulled() && !entry.lacks_weights && entry.model.format != "gguf";
@@ -114,7 +115,7 @@ mod tests {
     use super::*;
     use mooncake_proto::{catalog::Version, ids::ModelRef};
 
-    /// One subset of a commit that also has the file `other`.
+    /// Builds an offer with one subset of a commit. The commit also has the file `other`.
     fn offer(format: &str, is_pulled: bool, may_pull: bool) -> Offer {
         let model = ModelRef {
             model_id: "m".into(),
@@ -145,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subset_lists_its_whole_commit_unless_someone_chose_its_weights() {
+    fn subset_lists_the_whole_commit_unless_a_user_chose_its_weights() {
         for (format, is_pulled, may_pull, lists_all) in [
             ("safetensors", true, true, true),
             ("safetensors", true, false, false),
@@ -164,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_file_that_the_commit_lacks_is_absent() {
+    fn file_is_reported_absent_only_if_the_commit_lacks_it() {
         let mut chosen = offer("safetensors", false, false);
         assert_eq!(
             [chosen.missing("other"), chosen.missing("none")],

@@ -1,4 +1,4 @@
-//! Holds a request for a version that one of the node's pins has yet to stage.
+//! Delays a request for a version that one of the node's pins has yet to stage.
 
 use super::{
     Hub, OPTIONAL_WAIT,
@@ -16,22 +16,22 @@ use tokio::time::{Instant, timeout};
 
 /// How long a request waits while no transfer runs for it, as when the pin's jobs keep failing.
 const IDLE_WAIT: Duration = Duration::from_secs(60);
-/// How often a request renews its claim on the version's rank.
+/// How often a waiting request marks the version as awaited again, which keeps the transfer's rank up.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A version of a pin that a request may mean.
+/// A version of a pin that a request may refer to.
 struct Candidate {
     pin: String,
     model: ModelRef,
-    /// It belongs to an update, so its branch or tag refers to it only once that takes effect.
+    /// Whether the version is a pending update, so that its branch or tag refers to it only after the pin switches.
     is_pending: bool,
     is_staged: bool,
     is_running: bool,
 }
 
 impl Hub {
-    /// Waits until `is_done`, or no pin can bring the revision any more, or its `file` if there is one. Returns whether there
-    /// was anything to wait for.
+    /// Waits until `is_done` returns true, or until no pin can deliver the revision (or `file`, if given) any more.
+    /// Returns whether there was anything to wait for.
     pub(super) async fn await_pin(
         self: &Arc<Self>,
         caller: &Caller,
@@ -124,7 +124,8 @@ impl Hub {
     }
 }
 
-/// Whether the revision can resolve to `model` once that is staged. A doubt counts as yes, because it only costs time.
+/// Whether the revision can resolve to `model` once that is staged. Returns true if unsure, because that only costs
+/// time.
 fn may_mean(catalog: &NodeCatalog, repo: &str, revision: &str, model: &ModelRef) -> bool {
     let repository = catalog.repositories.iter().find(|known| known.is_called(repo));
     if !repository.map_or(model.model_id.eq_ignore_ascii_case(repo), |known| {

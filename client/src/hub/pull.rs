@@ -20,13 +20,13 @@ use std::{
 use tokio::sync::watch;
 
 pub(super) const MAX_PULL_TIME: Duration = Duration::from_secs(24 * 3600);
-/// After a failure, requests that can do without a pull do not try it again for this long.
+/// After a pull has failed, requests that can be served without it do not retry it for this long.
 const FAILURE_TTL: Duration = Duration::from_secs(30);
-/// The same after a refused signature, which stays refused.
+/// Like `FAILURE_TTL`, but after a refused signature, which a retry will not change.
 const REFUSAL_TTL: Duration = Duration::from_secs(3600);
 const MAX_FAILURES: usize = 1024;
 
-/// The repository, the revision, the kind, the set of files, and the token if it is scoped.
+/// Identifies a shared pull: the repository, the revision, the kind, the set of files, and the token if it is scoped.
 type Key = (String, String, PullKind, String, Option<Digest>);
 /// Set when the pull ends. It has a tree if the leader responded with a listing.
 type Outcome = watch::Receiver<Option<Result<Option<Arc<CommitTree>>, TaskFailure>>>;
@@ -34,7 +34,7 @@ type Outcome = watch::Receiver<Option<Result<Option<Arc<CommitTree>>, TaskFailur
 #[derive(Default)]
 pub(super) struct Pulls {
     open: HashMap<Key, Outcome>,
-    /// Until when each counts as failed.
+    /// The pulls that failed recently, and until when each counts as failed.
     failed: HashMap<Key, Instant>,
 }
 
@@ -91,13 +91,14 @@ impl Pull {
 }
 
 impl Hub {
-    /// Whether a pull that a request can do without is likely to succeed soon.
+    /// Whether an optional pull is worth trying: the leader is connected, and the same pull has not failed recently.
     pub(super) fn is_promising(&self, Pull(_, key): &Pull) -> bool {
         let failed = self.pulls.lock().failed.get(key).copied();
         self.leader.pulls.is_connected() && failed.is_none_or(|until| until < Instant::now())
     }
 
-    /// Returns when the pull has ended or `is_done`: the masters may go down after this node has staged the files.
+    /// Starts or joins a pull. Returns when it ends or when `is_done` is true, because the masters may go down after
+    /// this node has staged the files.
     pub(super) async fn pull(
         self: &Arc<Self>,
         pull: Pull,
@@ -157,7 +158,7 @@ impl Hub {
             if let Err(failure) = &result {
                 tracing::warn!(?repo, ?revision, ?path, %failure, "the pull failed");
                 if pulls.failed.len() < MAX_FAILURES {
-                    // A branch can move to a commit with another signature.
+                    // Only a file pull names a fixed commit. A branch can move to a commit with another signature.
                     let is_final = failure.is(Code::SignatureRefused) && request.kind() == PullKind::File;
                     pulls.failed.insert(
                         key,

@@ -10,7 +10,7 @@ const MAX_MESSAGE_CHARS: usize = 1000;
 
 pub(super) struct Reply {
     status: StatusCode,
-    /// Complete lines.
+    /// The header lines, each ending in CRLF.
     headers: String,
     pub(super) body: Body,
 }
@@ -45,7 +45,7 @@ impl Reply {
         )
     }
 
-    /// The message is also a header, because a response to HEAD has no body.
+    /// An error response. The message is also sent as a header, because a response to HEAD has no body.
     pub(super) fn error(status: StatusCode, message: impl Display) -> Self {
         let message: String = message.to_string().chars().take(MAX_MESSAGE_CHARS).collect();
         Self {
@@ -67,7 +67,8 @@ impl Reply {
         Self::error(StatusCode::NOT_FOUND, message).header("x-error-code", code)
     }
 
-    /// Without this code, the hub's library reports a refusal as a network failure.
+    /// A refusal, with the error code `GatedRepo`. Without that code, `huggingface_hub` reports it as a network
+    /// failure.
     pub(super) fn denied(status: StatusCode, message: impl Display) -> Self {
         Self::error(status, message).header("x-error-code", "GatedRepo")
     }

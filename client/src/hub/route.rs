@@ -8,7 +8,7 @@ use percent_encoding::percent_decode_str;
 use std::collections::BTreeSet;
 use url::form_urlencoded;
 
-/// One for each [`Resource`], in its order.
+/// One route for each [`Resource`] variant, in the same order.
 const ROUTES: [&str; 7] = [
     "GET /api/whoami-v2",
     "GET /api/models/REPO/auth-check",
@@ -130,7 +130,7 @@ fn values(form: &[u8], key: &str) -> impl Iterator<Item = String> {
         .map(|(_, value)| value.into_owned())
 }
 
-/// The body is JSON or a form.
+/// Parses the paths of a `paths-info` request, whose body is JSON or a form.
 fn paths(body: &[u8]) -> BTreeSet<String> {
     #[derive(serde::Deserialize)]
     struct Json {
@@ -143,9 +143,9 @@ fn paths(body: &[u8]) -> BTreeSet<String> {
 mod tests {
     use super::*;
 
-    /// The test of token scopes takes its routes from the list.
+    /// The test of token scopes takes its routes from `ROUTES`, so that list must be complete.
     #[test]
-    fn the_list_has_every_resource() {
+    fn routes_list_has_one_entry_per_resource_in_order() {
         for (at, line) in ROUTES.iter().enumerate() {
             let (method, path) = line.split_once(' ').unwrap();
             let request = Request::builder()
