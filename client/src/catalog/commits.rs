@@ -1,4 +1,5 @@
-//! Finds out whether the versions of each commit make a model, and gives it one directory if no version has it all.
+//! Decides whether the versions of each commit together form a model, and merges them into one directory if no single
+//! version has all files.
 //!
 //! That directory, `ROOT/.commits/ID`, holds symbolic links. It stays for as long as any of the versions does, because an
 //! engine may be loading from it.
@@ -23,21 +24,23 @@ use std::{
 };
 
 const DIR: &str = ".commits";
-/// Files of one commit whose first and last blocks are verified before their content counts against it.
+/// The maximum number of a commit's suspect files whose first and last blocks are verified, to rule out disk damage
+/// before the model counts as broken.
 const MAX_REREADS: usize = 4;
 
-/// By directory name. Remembers its findings, so that an update without changes reads no file.
+/// The findings about each commit, by directory name. They are cached, so that an update without changes reads no file.
 #[derive(Default)]
 pub(super) struct Commits(BTreeMap<String, Finding>);
 
-/// Each version's handle and number of replaced files, and whether the commit's listing is stored.
+/// What a finding depends on: each version's copy id and number of replaced files, and whether the commit's listing is
+/// stored.
 type Inputs = (Vec<(u64, u64)>, bool);
 
 struct Finding {
-    /// `None` if a file could not be read, which may pass.
+    /// The inputs of this finding. `None` if a file could not be read, so that the next update tries again.
     inputs: Option<Inputs>,
     missing: Option<String>,
-    /// A shard is missing or a file is cut off, which nobody chooses.
+    /// Whether a shard is missing or a file is truncated, which is never intentional.
     is_broken: bool,
     parts: Vec<Part>,
     /// The directory's modification time when its links were written.
@@ -47,15 +50,15 @@ struct Finding {
 /// One version of a commit.
 struct Part {
     has_weights: bool,
-    /// An engine can load it without the others.
+    /// Whether an engine can load this version without the commit's other versions.
     is_model: bool,
-    /// The others have no further file.
+    /// Whether this version has every file that the commit's other versions have.
     has_all: bool,
     has_external_data: bool,
 }
 
-/// A subset that has every path of the version under its commit's own name is no subset of that version. It is the hub's
-/// listing, which found that name taken by a caller's manifest.
+/// Marks the versions that hold a commit's own name but are not the hub's commit. If a supposed subset has every path
+/// of such a version, that subset is really the hub's full listing, which found the name taken by a caller's manifest.
 fn mark_displaced(store: &Store, catalog: &mut NodeCatalog) {
     let chosen = catalog
         .versions
@@ -123,7 +126,8 @@ impl Commits {
             };
             let mut finding = known.unwrap_or_else(|| Finding::new(inputs, &artifacts, tree().as_deref()));
 
-            // The onnx library refuses a link as external data.
+            // Decide which versions are served from the merged directory. A loadable version with ONNX external data is
+            // not, because the onnx library refuses links as external data.
             let joins = Vec::from_iter(entries.iter().zip(&finding.parts).map(|(entry, part)| {
                 let stands_alone = part.is_model && (!entry.is_pulled() || part.has_external_data);
                 finding.missing.is_none() && part.has_weights && !part.has_all && !stands_alone
@@ -140,7 +144,8 @@ impl Commits {
                 }
             }
             for ((entry, part), joins) in entries.into_iter().zip(&finding.parts).zip(joins) {
-                // Whoever chose the files may have left a component out, and a pin may have been allowed to lack more.
+                // A user who chose the files may have left a component out on purpose, and a pin may have been allowed
+                // to be incomplete.
                 let is_chosen = !(entry.is_pulled() && entry.is_subset());
                 let is_accepted = is_chosen && (!finding.is_broken || !entry.pins.is_empty());
                 let is_enough = part.is_model || missing.is_none() || is_accepted;
@@ -161,7 +166,7 @@ impl Commits {
     }
 }
 
-/// Each path, with the version that has it and its position there.
+/// Maps each path to the copy that has it and to its index in that copy's manifest.
 fn union(artifacts: &[Arc<LocalCopy>]) -> BTreeMap<&str, (&LocalCopy, usize)> {
     let files = artifacts.iter().flat_map(|artifact| {
         let files = artifact.manifest().files.iter().enumerate();
@@ -186,7 +191,8 @@ impl Finding {
         let mut is_read = declared.serve(documents, read);
         let headers = declared.headers(&files);
         is_read &= declared.serve(headers, read);
-        // Rot says nothing about the model. The name must stay with this version while its copy is repaired.
+        // Disk damage does not make the model incomplete. Its name must keep resolving to this version during the
+        // repair.
         let has_rotted = |path: &str| {
             let (holder, index) = holders[path];
             let blocks = holder.blocks().of_file(index);

@@ -7,8 +7,8 @@
 //! ROOT/.hub-cache/models--ORG--NAME/.mooncake                lists the entries that this node made
 //! ```
 //!
-//! The library replaces and deletes links and blobs, and some versions resolve every symbolic link first. A hard link
-//! is as far as that reaches. What the library downloaded itself is left alone.
+//! The library replaces and deletes links and blobs, and some versions resolve every symbolic link first. Blobs are
+//! hard links, so that this never reaches a staged file. What the library downloaded itself is left alone.
 //!
 //! The onnx library refuses external data that has a second hard link, so those blobs are symbolic links, as are all blobs
 //! on another filesystem. A file among the snapshots then makes the library's scan, and so its deletions, skip the repository.
@@ -36,10 +36,11 @@ const DIR: &str = ".hub-cache";
 const OWN_ENTRIES: &str = ".mooncake";
 const GUARD: &str = "snapshots/.managed-by-mooncake";
 
-/// Remembers what it has written, so that an update without changes does not look at every file.
+/// The state of the cache. It remembers what it has written, so that an update without changes does not examine every
+/// file.
 #[derive(Default)]
 pub(super) struct HubCache {
-    /// By directory name: see [`Repository::fingerprint`].
+    /// The last written [`Repository::fingerprint`], by directory name.
     written: BTreeMap<String, u64>,
 }
 
@@ -52,7 +53,7 @@ struct Repository<'a> {
 }
 
 impl HubCache {
-    /// Without a catalog, removes the entries of an earlier run.
+    /// Brings the cache in line with `catalog`. Without a catalog, removes the entries of an earlier run.
     pub(super) fn update(&mut self, store: &Store, catalog: Option<&NodeCatalog>) -> Vec<anyhow::Error> {
         let cache = store.root().join(DIR);
         let mut repositories = BTreeMap::new();
@@ -85,7 +86,7 @@ impl HubCache {
     }
 }
 
-/// The library tells spellings apart, so each one that the cluster knows gets a directory.
+/// All model ids that the cluster knows. The library distinguishes spellings of an id, so each gets a directory.
 fn ids(catalog: &NodeCatalog) -> impl Iterator<Item = &String> {
     let known = catalog
         .repositories
@@ -104,7 +105,7 @@ fn ids(catalog: &NodeCatalog) -> impl Iterator<Item = &String> {
 impl<'a> Repository<'a> {
     fn of(store: &Store, names: &Names<'a>) -> Self {
         let mut repository = Self::default();
-        // Offline, the library would return wrong bytes as a success.
+        // Skip damaged copies, because the offline library would return their wrong bytes without an error.
         for entry in names.versions().filter(|entry| entry.intact) {
             let own_id = (entry.is_subset() && !entry.is_pulled()).then_some(entry.version.commit.as_str());
             for commit in own_id.into_iter().chain([entry.commit_id()]) {
@@ -130,7 +131,8 @@ impl<'a> Repository<'a> {
         repository
     }
 
-    /// Changes with what should be in the directory, when a file is replaced, and when something else adds or removes entries.
+    /// A hash that changes when the directory's intended content changes, when a file is replaced, and when another
+    /// program adds or removes entries.
     fn fingerprint(&self, cache: &Path, name: &str) -> u64 {
         let (dir, mut hasher) = (cache.join(name), DefaultHasher::new());
         let mut dirs = vec![dir.join("blobs"), cache.join(".locks").join(name)];
@@ -151,7 +153,8 @@ impl<'a> Repository<'a> {
         hasher.finish()
     }
 
-    /// Ordered so that a ref names a complete snapshot. One failure does not stop the other steps.
+    /// Writes the repository's directory, in an order that keeps every ref pointing to a complete snapshot. One failure
+    /// does not stop the other steps.
     fn write(&self, cache: &Path, name: &str) -> io::Result<()> {
         let (dir, mut result) = (cache.join(name), Ok(()));
         let earlier = fs::read(dir.join(OWN_ENTRIES))
@@ -161,7 +164,8 @@ impl<'a> Repository<'a> {
         earlier.extend(remove_directory_links(&dir));
 
         let (mut blobs, mut pointers) = (BTreeMap::new(), BTreeMap::new());
-        // A blob that several commits share is the file of the one that is in use, and checked most often.
+        // Handle `main` first, so that a shared blob links to the copy that is most likely in use and checked most
+        // often.
         let mut snapshots = Vec::from_iter(&self.snapshots);
         snapshots.sort_by_key(|(commit, _)| self.refs.get(MAIN) != Some(commit));
         for (commit, versions) in snapshots {
@@ -199,7 +203,7 @@ impl<'a> Repository<'a> {
         let record =
             |entries: Vec<&PathBuf>| links::write(&dir.join(OWN_ENTRIES), &serde_json::to_vec(&entries)?);
         if !own.is_empty() {
-            // First, so that a crash leaves nothing that would never be removed.
+            // Record the new entries before creating them, so that a crash leaves none that would never be removed.
             record(own.union(&earlier).collect())?;
         }
 
@@ -259,7 +263,8 @@ impl<'a> Repository<'a> {
         written.fold(Ok(()), Result::and)
     }
 
-    /// Removes the library's notes that would hide a staged file: that it does not exist, and listings without it.
+    /// Removes the library's cache entries that would hide a staged file: `.no_exist` markers, and listings without the
+    /// file.
     fn forget_absences(&self, dir: &Path) {
         for (commit, versions) in &self.snapshots {
             let paths = || {
@@ -283,13 +288,14 @@ impl<'a> Repository<'a> {
     }
 }
 
-/// Whoever can write to the cache can also edit the list of entries, which must not reach beyond its directory.
+/// Whether a listed path stays inside its directory. Anyone who can write to the cache can edit the list of entries.
 fn is_entry(path: &Path) -> bool {
     path.components()
         .all(|part| matches!(part, std::path::Component::Normal(_)))
 }
 
-/// An earlier release linked each snapshot to a staged directory. Returns the refs to those snapshots.
+/// Removes the snapshots that an earlier release made as links to staged directories. Returns the refs to those
+/// snapshots.
 fn remove_directory_links(dir: &Path) -> Vec<PathBuf> {
     let snapshots = dir.join("snapshots");
     let is_removed = |commit: &String| {
@@ -307,7 +313,7 @@ fn remove_directory_links(dir: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// The library may have linked a snapshot of its own to a blob that has gone with its model.
+/// Removes dangling links. The library may have linked its own snapshot to a blob that was removed with its model.
 fn remove_dangling_links(cache: &Path, dir: &Path) {
     for entry in Vec::from_iter(walkdir::WalkDir::new(dir.join("snapshots")).into_iter().flatten()) {
         if entry.path_is_symlink() && !entry.path().exists() {

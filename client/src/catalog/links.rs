@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-/// No model directory or hub ref starts with a dot.
+/// The name of a temporary file. It cannot collide, because no model directory or hub ref starts with a dot.
 const TEMPORARY: &str = ".mooncake-new";
 
 pub(super) fn link(path: &Path, target: &Path) -> io::Result<()> {
@@ -44,7 +44,8 @@ fn replace(path: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> io::Res
     replace_via(TEMPORARY, path, create)
 }
 
-/// Concurrent writers in one directory each need their own `temporary` name.
+/// Atomically replaces `path` with what `create` makes. Concurrent writers in one directory each need their own
+/// `temporary` name.
 pub(crate) fn replace_via(
     temporary: &str,
     path: &Path,

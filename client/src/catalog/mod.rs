@@ -42,14 +42,15 @@ use tokio::{
     time::sleep,
 };
 
-/// One update, one check of the pinned copies, one record of uses, and one write of the transfers.
+/// The number of concurrent blocking calls: one update, one check of the pinned copies, one record of uses, and one
+/// write of the transfers.
 pub(crate) const BLOCKING_CALLS: usize = 4;
 /// Changes within this time are handled together.
 const BATCH_INTERVAL: Duration = Duration::from_millis(50);
-/// Retries failed updates and restores links that someone removed.
+/// The interval of the periodic update, which retries failures and restores links that someone removed.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 const PIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Files per check, over all pinned copies. Every copy's directory is checked each time.
+/// The number of files per check, across all pinned copies. Every copy's directory is checked each time.
 const PIN_CHECK_FILES: usize = 256;
 const PULLS_FILE: &str = ".mooncake/pulls";
 const PULLS: Kind = Kind {
@@ -57,9 +58,9 @@ const PULLS: Kind = Kind {
     version: 1,
     points: ANY_POINTS,
 };
-/// The oldest names are forgotten beyond this.
+/// The maximum number of pulled names that are remembered. The oldest are dropped first.
 const MAX_PULLED_NAMES: usize = 4096;
-/// As many as fit into a session frame.
+/// The maximum number of passed-over versions that are reported, so that they fit into a session frame.
 const MAX_PASSED_OVER: usize = 128;
 
 pub(crate) struct Publisher {
@@ -91,12 +92,12 @@ struct State {
     deleting: Vec<ModelRef>,
     /// The revision that each pull asked for, oldest first.
     pulled: Vec<(String, ModelRef)>,
-    /// Of the last update, so that each is logged once.
+    /// The errors of the last update, kept so that each is logged only once.
     errors: Vec<String>,
 }
 
 impl Publisher {
-    /// A link to the model that a pin of a lost cluster left behind.
+    /// Finds a link to the model that belongs to a pin inherited from a lost cluster.
     pub(crate) fn inherited_link(&self, model: &mooncake_proto::ids::ModelRef) -> Option<std::path::PathBuf> {
         let (policy, catalog) = (self.policy.current()?, self.catalog().borrow().clone());
         let version = catalog.versions.iter().find(|version| version.model == *model)?;
@@ -108,7 +109,7 @@ impl Publisher {
             .find(|link| link.exists())
     }
 
-    /// Blocking.
+    /// Creates the publisher, and runs its first update. Blocking.
     pub(crate) fn open(
         store: Store,
         policy: Policy,
@@ -149,7 +150,7 @@ impl Publisher {
         self.catalog.subscribe()
     }
 
-    /// Set if the node has trusted keys.
+    /// The signature verifier, if the node has trusted keys.
     pub(crate) fn verifier(&self) -> Option<&Arc<Verifier>> {
         self.signed_links.as_ref().map(|links| &links.verifier)
     }
@@ -197,7 +198,8 @@ impl Publisher {
         loop {
             let (opened, this) = (events.opened().await?, self.clone());
             let record = move || {
-                // A reader of the catalog's file can be ahead of `self.catalog` until the update ends.
+                // Wait for any running update, because the catalog's file can be newer than `self.catalog` until it
+                // ends.
                 drop(this.state.lock());
                 let catalog = this.catalog.borrow().clone();
                 let used = catalog
@@ -212,12 +214,14 @@ impl Publisher {
         }
     }
 
-    /// Finds lost and edited copies sooner than the scrub does. The inventory then tells the leader.
+    /// Checks the pinned copies, to find lost and edited ones sooner than the scrub does. The inventory then reports
+    /// them to the leader.
     fn check_pinned(&self) {
         let catalog = self.catalog.borrow().clone();
         let pinned = catalog.versions.iter().filter(|v| !v.pins.is_empty());
         let mut models = BTreeSet::<ModelRef>::from_iter(pinned.map(|v| v.model.clone()));
-        // A link does not move to a directory that is gone, so the versions that the pins name are checked too.
+        // Also check the versions that the pins name but do not link yet, because a link never moves to a missing
+        // directory.
         let policy = self.policy.current();
         let pins = policy.iter().flat_map(|policy| &policy.pins);
         models.extend(pins.filter_map(|pin| pin.model.clone().map(ModelRef::from)));
@@ -248,7 +252,8 @@ impl Publisher {
         result
     }
 
-    /// Records that a pull of `revision` brings the model here, which therefore is not `main` unless the cluster says so. Blocking.
+    /// Records that the model is on this node because `revision` was pulled. It then does not count as `main` unless
+    /// the cluster says so. Blocking.
     pub(crate) fn pulled(&self, revision: &str, model: &ModelRef) {
         let mut state = self.state.lock();
         let catalog = self.catalog.borrow().clone();
@@ -338,7 +343,8 @@ impl Publisher {
             errors.extend(updated.context(mooncake_model_files::uses::DIR).err());
         }
         let json = serde_json::to_vec(&catalog).expect("plain data");
-        // On a full disk no catalog is better than one that names the wrong version.
+        // If the write fails, as on a full disk, remove the old catalog and retry. Having none is better than having
+        // one that names the wrong version.
         let write = || links::write(&root.join(catalog::FILE), &json);
         let written = write().or_else(|error| {
             std::fs::remove_file(root.join(catalog::FILE))
@@ -359,7 +365,7 @@ impl Publisher {
         if *self.unconfirmed_links.borrow() != links {
             self.unconfirmed_links.send_replace(links);
         }
-        // JavaScript's numbers have 53 bits.
+        // Keep 53 bits of the digest, so that JavaScript's numbers can represent it.
         let digest = Algorithm::Blake3.digest(&json);
         catalog.version = digest
             .as_bytes()
@@ -374,7 +380,7 @@ impl Publisher {
         state.errors = errors;
     }
 
-    /// `None` if the copy was removed meanwhile.
+    /// Builds a copy's catalog entry. `None` if the copy was removed meanwhile.
     fn version(&self, artifact: &LocalCopy, state: &State) -> Option<Entry> {
         let model = artifact.model();
         let pulls = state.pulled.iter().filter(|(_, other)| other == model);

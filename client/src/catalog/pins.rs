@@ -56,7 +56,8 @@ pub(super) fn update(
     errors
 }
 
-/// A copy of the store that followed links has a directory here, which would give engines its version for ever.
+/// Quarantines a file or directory that is in place of a pin's link. Copying the store with links followed leaves one,
+/// which would serve its old version forever.
 fn make_way(store: &Store, link: &Path, versions: &[Entry]) -> io::Result<()> {
     let holds_model = || (versions.iter()).any(|version| store.root().join(&version.path).starts_with(link));
     if link.symlink_metadata().is_ok_and(|meta| !meta.is_symlink()) && !holds_model() {

@@ -1,4 +1,5 @@
-//! Keeps a pin's link from moving to a copy that the node's trusted keys refuse, such as one from before it had them.
+//! Keeps a pin's link from moving to a copy that the node's trusted keys refuse, such as one that was staged before the
+//! keys were configured.
 
 use crate::{signatures::Verifier, store::LocalCopy};
 use mooncake_proto::pb::session as pb;
@@ -15,7 +16,8 @@ use std::{
 use tokio::{runtime::Handle, sync::Notify, time::sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-/// A refusal can pass, as when a stray file is removed. The delay doubles, because a check may hash the whole model.
+/// The first delay before a refused copy is checked again, in case the cause, such as a stray file, is gone. The delay
+/// doubles, because a check may hash the whole model.
 const FIRST_RECHECK: Duration = Duration::from_secs(10);
 const MAX_RECHECK: Duration = Duration::from_secs(3600);
 
@@ -58,7 +60,7 @@ impl SignedLinks {
     pub(super) fn allows(&self, link: &pb::PinLink, copy: &Arc<LocalCopy>) -> bool {
         let mut checks = self.checks.lock();
         let is_same = |check: &&Check| check.link == *link && check.copy.as_ptr() == Arc::as_ptr(copy);
-        // A job that has accepted the copy since its refusal has cleared that.
+        // If a job has accepted the copy since it was refused, the refusal is cleared and this check is out of date.
         let is_current = |check: &&Check| {
             !check.was_refused.load(Ordering::Relaxed) || copy.refused_pins().contains(&link.name)
         };
@@ -70,7 +72,7 @@ impl SignedLinks {
         false
     }
 
-    /// Forgets the other pins.
+    /// Drops the checks of all pins except those in `links`.
     pub(super) fn retain(&self, links: &[pb::PinLink]) {
         self.checks.lock().retain(|_, check| links.contains(&check.link));
     }
@@ -89,7 +91,7 @@ impl SignedLinks {
                     return passed.notify_one();
                 };
                 tracing::warn!(pin, model = %copy.model(), %failure, "not linking the pin's version");
-                // The leader then starts a job, whose failure tells the pin's owner.
+                // Report a permanent refusal. The leader then starts a job, whose failure informs the pin's owner.
                 copy.change_refused_pins(|pins| !failure.retryable && pins.insert(pin.clone()));
                 refused.store(!failure.retryable, Ordering::Relaxed);
                 drop(copy);

@@ -24,15 +24,15 @@ const KIND: Kind = Kind {
     version: 1,
     points: ANY_POINTS,
 };
-/// A listing arrives before the first of its files, which may take this long.
+/// How long an unused listing is kept. A listing arrives before its first file, whose transfer may take this long.
 const UNUSED_TTL: Duration = Duration::from_secs(24 * 3600);
-/// Stored listings of commits without a version here, and decoded listings in memory.
+/// The limits on stored listings whose commit has no version on this node, and on decoded listings in memory.
 const MAX_UNUSED: usize = 64;
 const MAX_DECODED: usize = 8;
 
 pub(crate) struct Trees {
     dir: PathBuf,
-    /// Oldest first.
+    /// The cache of decoded listings, oldest first.
     decoded: Mutex<Vec<Arc<CommitTree>>>,
 }
 
@@ -44,7 +44,7 @@ impl Trees {
         }
     }
 
-    /// Blocking.
+    /// Returns a commit's listing, from memory or from the disk. Blocking.
     pub(crate) fn get(&self, repo: &str, commit: &str) -> Option<Arc<CommitTree>> {
         let is_meant =
             |tree: &&Arc<CommitTree>| tree.commit == commit && tree.repo.eq_ignore_ascii_case(repo);
@@ -65,7 +65,7 @@ impl Trees {
         Some(tree)
     }
 
-    /// Blocking.
+    /// Stores a commit's listing, unless it is partial or already stored. Blocking.
     pub(crate) fn put(&self, tree: &Arc<CommitTree>) {
         let path = self.path(&tree.repo, &tree.commit);
         if tree.is_partial
@@ -81,12 +81,12 @@ impl Trees {
         }
     }
 
-    /// Blocking.
+    /// Whether a commit's listing is stored. Blocking.
     pub(super) fn has(&self, repo: &str, commit: &str) -> bool {
         self.path(repo, commit).exists()
     }
 
-    /// Anyone can store a model under a commit id, so the id alone does not identify a listing.
+    /// The path of a listing's file. It includes the repository, because anyone can store a model under any commit id.
     fn path(&self, repo: &str, commit: &str) -> PathBuf {
         let repo = Digest::sha256(repo.to_ascii_lowercase().as_bytes());
         self.dir.join(format!("{commit}-{repo}"))
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_listing_under_its_earlier_name_is_found_for_its_repository_alone() {
+    fn listing_with_the_legacy_file_name_is_found_only_for_its_own_repository() {
         let (root, mut tree) = (tempfile::tempdir().unwrap(), CommitTree::default());
         (tree.repo, tree.commit) = ("Org/m".into(), "a".repeat(40));
         let trees = Trees::new(root.path());

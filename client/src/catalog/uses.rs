@@ -1,4 +1,5 @@
-//! The node's end of [`mooncake_model_files::uses`]: it keeps a marker for each version, and hears when one is opened.
+//! The node's side of [`mooncake_model_files::uses`]: it keeps a marker file for each version, and detects when one is
+//! opened.
 
 use mooncake_model_files::uses::{DIR, marker};
 use mooncake_proto::names::Entry;
@@ -17,7 +18,7 @@ use std::{
 use tokio::io::{Interest, unix::AsyncFd};
 
 const EVENT_BUFFER_BYTES: usize = 4096;
-/// Events per batch, so that a caller that opens markers in a loop cannot hold a thread.
+/// The maximum number of events per batch, so that a caller that opens markers in a loop cannot occupy a thread.
 const MAX_EVENTS: usize = 1024;
 
 pub(super) struct Markers {
@@ -32,7 +33,7 @@ impl Markers {
         inotify.ok().map(|inotify| Self { inotify })
     }
 
-    /// Leaves exactly the markers of `versions`. Blocking.
+    /// Creates the markers of `versions`, and removes all others. Blocking.
     pub(super) fn update(&self, root: &Path, versions: &[Entry]) -> io::Result<()> {
         let dir = root.join(DIR);
         if !dir.is_dir() {
@@ -46,7 +47,7 @@ impl Markers {
                 let _ = fs::remove_file(entry.path());
             }
         }
-        // Creating a marker by opening it would count as a use.
+        // Use `mknodat`, because creating a marker by opening it would count as a use.
         for name in missing {
             mknodat(CWD, dir.join(name), FileType::RegularFile, Mode::from(0o444), 0)?;
         }
@@ -54,7 +55,8 @@ impl Markers {
     }
 
     pub(super) fn events(&self) -> io::Result<Events<'_>> {
-        // SAFETY: the borrow keeps the descriptor open for as long as it is registered.
+        // SAFETY: `self` owns the inotify descriptor, and `Events` borrows it, so it stays open for as long as it is
+        // registered.
         let registered = unsafe { AsyncFd::register_with_interest(self.inotify.as_fd(), Interest::READABLE) };
         Ok(Events(registered.map_err(io::Error::from)?))
     }
