@@ -13,10 +13,10 @@ use mooncake_proto::{
 use serde::{Deserialize, Serialize};
 use std::{fs::File, io, ops::Range, os::fd::AsRawFd, path::Path};
 
-/// The most keys that count on one node.
+/// The maximum number of keys that are reported for one node.
 pub const MAX_KEYS: usize = 1024;
 
-/// The digits of a commit id that a key covers, so that all abbreviations agree.
+/// How many digits of a commit id a key covers, so that all abbreviations of the id have the same key.
 const COMMIT_DIGITS: usize = 7;
 
 /// The hash of a name.
@@ -45,7 +45,7 @@ impl Key {
         Self::hash(&format!("{id}@{revision}").to_ascii_lowercase())
     }
 
-    /// The key of one reading of what a user typed.
+    /// The key of one interpretation of a name that a user typed.
     pub fn of_reading(reading: &Reading<'_>) -> Self {
         Self::of_revision(reading.id, reading.revision.unwrap_or(MAIN))
     }
@@ -60,12 +60,12 @@ impl Key {
 pub struct Waiter {
     /// The name.
     pub key: Key,
-    /// The caller has a scoped token.
+    /// Whether the waiting caller has a scoped token.
     pub is_scoped: bool,
 }
 
 impl Waiter {
-    /// From its fields.
+    /// Creates a waiter for `key`.
     pub fn new(key: Key, is_scoped: bool) -> Self {
         Self { key, is_scoped }
     }
@@ -112,7 +112,8 @@ fn range_lock(
         l_len: range.end - range.start,
         l_pid: 0,
     };
-    // SAFETY: both commands take a pointer to a `flock`, which outlives the call.
+    // SAFETY: both commands take a pointer to a `flock`. `lock` is a local that outlives the call and has no other
+    // references, and the borrowed `file` keeps the descriptor open.
     match unsafe { libc::fcntl(file.as_raw_fd(), command, &raw mut lock) } {
         -1 => Err(io::Error::last_os_error()),
         _ => Ok(lock),

@@ -25,11 +25,11 @@ const MAX_PATTERN_BYTES: usize = 4096;
 /// a trailing `/` selects a directory; exclusion wins.
 #[derive(Clone, Debug, Default)]
 pub struct Filter {
-    /// Each with whether it has matched a file.
+    /// The include patterns, each with whether it has matched a file.
     include: Vec<(Pattern, bool)>,
     exclude: Vec<(Pattern, bool)>,
     weights: Option<Weights>,
-    /// What `weights` has dropped, or could drop.
+    /// Warnings about the files that `weights` has dropped, or that `--weights` could drop.
     dropped: Vec<Warning>,
     is_detailed: bool,
     keep_metadata: bool,
@@ -112,7 +112,7 @@ impl Filter {
         Ok(())
     }
 
-    /// [`Filter::finish`], and the signs that the selected `files` (path and size) are not a whole model.
+    /// Like [`Filter::finish`], but also warns if the selected `files` (path and size) do not look like a whole model.
     pub fn check(self, files: &[(&str, u64)], declared: &Declarations) -> Result<Vec<Warning>, Error> {
         let is_wanted =
             |dir: &str| self.matches(&names::join(dir, "model.safetensors")) && !self.omitted.contains(dir);
@@ -155,7 +155,7 @@ impl Filter {
         Ok(true)
     }
 
-    /// Whether an exclude pattern names this archive, or the directory that it stands for.
+    /// Whether an exclude pattern matches this archive, or the directory that it would unpack to.
     pub fn excludes_archive(&mut self, path: &str) -> bool {
         let prefix = format!("{path}/");
         let is_excluded = mark_used(&mut self.exclude, |pattern| {

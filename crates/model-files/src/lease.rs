@@ -15,7 +15,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-/// Starts the ids of the leases that a node takes for the engines that report to it.
+/// The id prefix of the leases that a node takes for the engines that report to it.
 pub const ENGINE_PREFIX: &str = "engine.";
 
 const OWN_DIR: &str = ".mooncake";
@@ -28,14 +28,14 @@ pub struct Leases<'a> {
     root: &'a Path,
 }
 
-/// Keeps new leases off a version until it is dropped.
+/// Blocks new leases on a version until it is dropped.
 #[derive(Debug)]
 pub struct Exclusion {
     _lock: Option<File>,
 }
 
 impl<'a> Leases<'a> {
-    /// Those of the store at `root`.
+    /// The leases of the store at `root`.
     pub fn of(root: &'a Path) -> Self {
         Self { root }
     }
@@ -55,7 +55,8 @@ impl<'a> Leases<'a> {
             Err(error) => return Err(error.into()),
         }
         let leases = open_below(&own, Path::new(DIR))?;
-        // The node takes leases too, also in a directory that a privileged caller has made.
+        // Give the directory to the store's owner, so that the node can take leases even if a privileged caller created
+        // it.
         let _ = std::os::unix::fs::fchown(&leases, Some(own.metadata()?.uid()), None);
         self.release(id)?;
         sys::symlinkat(Path::new(TO_ROOT).join(version), leases, id)?;
@@ -100,8 +101,8 @@ impl<'a> Leases<'a> {
         Ok(all.find(|(_, leased)| leased == version).map(|(id, _)| id))
     }
 
-    /// Call this before [`Self::holder`] to act on its answer. Fails with [`ErrorKind::WouldBlock`] while a lease is
-    /// being taken.
+    /// Blocks new leases on the version, so that the result of [`Self::holder`] stays valid. Fails with
+    /// [`ErrorKind::WouldBlock`] while a lease is being taken.
     pub fn exclude(self, version: &Path) -> io::Result<Exclusion> {
         // No lease can be taken on a version whose parent cannot be opened.
         let lock = self.open(version.parent().unwrap_or(version)).ok();

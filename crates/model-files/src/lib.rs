@@ -83,7 +83,7 @@ impl Sample {
         }
     }
 
-    /// `None` if no name was added.
+    /// A warning that lists the names, or `None` if no name was added.
     fn warning(&self, code: WarningCode, problem: &str, remedy: &str) -> Option<Warning> {
         (self.count > 0).then(|| Warning::new(code, format!("{problem}: {}. {remedy}", self.list())))
     }

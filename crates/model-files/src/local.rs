@@ -13,8 +13,9 @@ use walkdir::os::unix::PermissionsExt;
 
 /// Whether every change to this file's content changes its times.
 ///
-/// Memory filesystems ignore writes through a mapping. Images fix all times when they are built, and mounting another
-/// can give the same device and inode. An overlay or FUSE may hide such an image, whose times have no fraction.
+/// Memory filesystems do not update the times for writes through a mapping. Filesystem images fix all times when they
+/// are built, and mounting another image can give the same device and inode. An overlay or FUSE may hide such an image,
+/// which shows in times that have no fraction of a second.
 pub fn times_show_changes(path: &Path) -> bool {
     const MEMORY: [u32; 3] = [0x0102_1994, 0x8584_58f6, 0x9584_58f6]; // tmpfs, ramfs, hugetlbfs
     const IMAGES: [u32; 4] = [0x7371_7368, 0xe0f5_e1e2, 0x28cd_3d45, 0x9660]; // SquashFS, EROFS, cramfs, ISO 9660
@@ -31,9 +32,9 @@ pub fn times_show_changes(path: &Path) -> bool {
 /// One selected file.
 #[derive(Clone, Debug)]
 pub struct LocalFile {
-    /// Relative to the model's directory.
+    /// The path, relative to the model's directory.
     pub path: String,
-    /// Absolute, with symbolic links resolved.
+    /// The absolute path, with symbolic links resolved.
     pub real: PathBuf,
     /// Its size when it was listed.
     pub size_bytes: u64,
@@ -48,7 +49,7 @@ pub struct Tree {
     pub root: PathBuf,
     /// The default model id: the directory's name, or the file's name without its extension.
     pub name: String,
-    /// Sorted by path; never empty.
+    /// The selected files, sorted by path. Never empty.
     pub files: Vec<LocalFile>,
     /// What was skipped, what a manifest cannot represent, and the signs of an incomplete model.
     pub warnings: Vec<Warning>,

@@ -5,21 +5,21 @@ use mooncake_proto::{
     digest::Algorithm,
 };
 
-/// Chunks per model where its size allows, so that progress in objects has a resolution of 0.1 %.
+/// The target number of chunks per model, so that progress in objects has a resolution of 0.1 %.
 const CHUNKS_WANTED: u64 = 1000;
-/// 48 bits are enough to tell the versions of one model apart.
+/// The hex digits of a derived revision. 48 bits are enough to tell the versions of one model apart.
 const REVISION_DIGITS: usize = 12;
 
 /// One file of a manifest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Relative to the model's directory.
+    /// The file's path, relative to the model's directory.
     pub path: String,
-    /// Exact size.
+    /// The file's exact size in bytes.
     pub size_bytes: u64,
-    /// For example `sha256:<hex>`.
+    /// The file's checksum, for example `sha256:<hex>`.
     pub checksum: Option<String>,
-    /// Where the seed downloads it.
+    /// The URL from which the seed downloads the file.
     pub url: String,
 }
 
@@ -133,7 +133,7 @@ pub fn hub_revision(commit: &str, commit_files: usize, entries: &[Entry]) -> Str
     }
 }
 
-/// The revision that stands for exactly these files of a commit.
+/// The revision that identifies exactly these files of a commit.
 pub fn subset_revision(commit: &str, entries: &[Entry]) -> String {
     format!("{commit}-{}", fingerprint("", entries))
 }

@@ -1,4 +1,4 @@
-//! Signs that a set of files is not a usable model. A layout that is not understood shows none.
+//! Detects signs that a set of files is not a usable model. A layout that is not recognized causes no warnings.
 
 use super::{
     Alternative, Layout,
@@ -19,7 +19,8 @@ const PARTIAL_SUFFIXES: [&str; 6] = [
     ".aria2",
     ".gstmp",
 ];
-/// Weights that nothing else is known about. Large files count whatever their names are.
+/// Extensions of weight formats that are otherwise not recognized. Large files count as weights regardless of their
+/// names.
 const OTHER_WEIGHTS: [&str; 10] = [
     ".joblib",
     ".mnn",
@@ -48,7 +49,8 @@ pub fn is_incomplete(warning: &Warning) -> bool {
     .any(|code| warning.is(code))
 }
 
-/// Whether this warning is about a missing shard or a damaged file. Unlike a missing component, nobody chooses those.
+/// Whether this warning is about a missing shard or a damaged file. Unlike a missing component, those are never
+/// intentional.
 pub fn is_broken(warning: &Warning) -> bool {
     is_incomplete(warning) && !warning.is(WarningCode::MissingFile)
 }
@@ -64,8 +66,8 @@ pub(super) fn is_main_weights(path: &str) -> bool {
     names::Name::of(path).is_some_and(|name| !name.is_companion)
 }
 
-/// Whether any of the files has main weights. Beside a projector, `MTP` in a name means that the model
-/// includes a draft head, not that it is one.
+/// Whether any of the files has main weights. Next to a projector, `MTP` in a name means a main model that includes a
+/// draft head, not a separate draft head.
 pub(super) fn has_main_weights<'a>(mut paths: impl Iterator<Item = &'a str> + Clone) -> bool {
     let has_role = |word| {
         paths
@@ -78,8 +80,8 @@ pub(super) fn has_main_weights<'a>(mut paths: impl Iterator<Item = &'a str> + Cl
 
 /// Warns of missing shards, Git LFS pointers and partial downloads among `files` (path and size).
 ///
-/// `read` is asked for the content of shard indexes and of files under 1 KiB. For `None`, the file is judged by
-/// its name and size.
+/// `read` is called for the content of shard indexes and of files under 1 KiB. If it returns `None`, the file is judged
+/// by its name and size.
 pub fn check_model<'a>(
     files: impl IntoIterator<Item = (&'a str, u64)>,
     mut read: impl FnMut(&str) -> Option<Vec<u8>>,
@@ -105,7 +107,7 @@ pub fn lacks_shards(files: &[(&str, u64)], declared: &Declarations) -> bool {
     missing.count > 0
 }
 
-/// What is wrong inside any of `files` (path and size), as far as `declared` has read them.
+/// Describes the first defect in the content of `files` (path and size), as far as `declared` has read them.
 pub fn broken_file(files: &[(&str, u64)], declared: &Declarations) -> Option<String> {
     let is_blank = declared
         .faults
@@ -119,8 +121,8 @@ pub fn broken_file(files: &[(&str, u64)], declared: &Declarations) -> Option<Str
     found.map(|warning| warning.detail)
 }
 
-/// `is_wanted` tells whether the caller's patterns would select a directory's weights. What they leave out is not missing,
-/// unless it is a shard.
+/// Returns all warnings about an incomplete model. `is_wanted` tells whether the caller's patterns would select a
+/// directory's weights. A file that they exclude does not count as missing, unless it is a shard.
 pub(crate) fn warnings(
     files: &[(&str, u64)],
     declared: &Declarations,
@@ -302,7 +304,8 @@ pub(crate) fn warnings(
     warnings.into_iter().flatten().collect()
 }
 
-/// As FSDP and DeepSpeed leave a checkpoint unless they are told to gather the weights.
+/// Whether the files are training state without weights, as FSDP and DeepSpeed leave a checkpoint unless they are told
+/// to gather the weights.
 fn is_only_training_state(sizes: &BTreeMap<&str, u64>) -> bool {
     const STATE: &str = "trainer_state.json";
     let is_state = |path: &str| names::resumes(path).is_some();
@@ -317,7 +320,7 @@ fn is_partial(path: &str) -> bool {
     PARTIAL_SUFFIXES.iter().any(|suffix| path.ends_with(suffix))
 }
 
-/// The directory that does not have what is needed.
+/// Returns the directory that lacks what `need` requires, or `None` if the need is met.
 fn lacking<'a>(need: &'a Need, layout: &Layout, sizes: &BTreeMap<&str, u64>) -> Option<&'a str> {
     let (Need::Weights(dir) | Need::Component(dir)) = need else {
         let is_weights = |(path, size): (&&str, &u64)| {
@@ -331,7 +334,7 @@ fn lacking<'a>(need: &'a Need, layout: &Layout, sizes: &BTreeMap<&str, u64>) -> 
         .take_while(|(path, _)| path.starts_with(&prefix))
         .peekable();
     let is_met = match need {
-        // Exporters split a VAE in two.
+        // Exporters split a VAE into an encoder and a decoder directory.
         Need::Component(_) if layout.at(&format!("{dir}_decoder")).next().is_some() => true,
         Need::Component(_) if !sizes.contains_key(&*join(dir, "config.json")) => below.peek().is_some(),
         // A large file may be weights in a format that is not known.
@@ -343,7 +346,8 @@ fn lacking<'a>(need: &'a Need, layout: &Layout, sizes: &BTreeMap<&str, u64>) -> 
     (!is_met).then_some(dir)
 }
 
-/// An index says which shards exist. Their numbers do so only where there is none.
+/// Adds the missing shards to `missing`. An index defines which shards must exist. Without one, the numbers in their
+/// names do.
 fn missing_shards<'a>(
     layout: &Layout,
     sizes: &BTreeMap<&'a str, u64>,
@@ -377,11 +381,11 @@ fn missing_shards<'a>(
         let is_replaced = models.get(&index.name.home).is_some_and(|[formats, roles]| {
             shards.is_none()
                 || roles.contains(&*index.name.role)
-                // As ExLlama and vLLM name their conversions.
+                // ExLlama and vLLM give their conversions these names.
                 || roles.iter().any(|role| *role == "output" || role.starts_with("model-rank-"))
                 || formats.iter().any(|format| *format != index.name.format)
         });
-        // Shards of another series do not replace it: a loader finds shards only through their index.
+        // Shards of another series do not replace this index, because a loader finds shards only through their index.
         let is_opened = shards.is_some() && !declared.is_mlx && {
             let mut rivals = layout
                 .at(&index.name.home)

@@ -1,4 +1,5 @@
-//! What a model says about itself, in small documents and in the headers of its weights. The caller does the reading.
+//! What a model declares about itself, in small documents and in the headers of its weights. The caller does the
+//! reading.
 
 use super::{
     headers::{self, Header, MAX_READ_BYTES, Numbers},
@@ -14,16 +15,17 @@ use std::{
     ops::{Range, RangeInclusive},
 };
 
-/// Limits of one listing. What they leave unread is judged by its name and size, with a warning.
+/// The limits on the files and bytes that one listing reads. A file beyond them is judged by its name and size, with a
+/// warning.
 const MAX_FILES: usize = 1024;
 const MAX_TOTAL_BYTES: u64 = 512 << 20;
-/// In all indexes. Models with many experts have about 200,000.
+/// The maximum number of tensors in all indexes together. Models with many experts have about 200,000.
 const MAX_TENSORS: usize = 1 << 20;
-/// Components or modules of one document.
+/// The maximum number of components or modules that are taken from one document.
 const MAX_NEEDS: usize = 32;
-/// Of a document other than an index.
+/// The maximum size of a document other than an index.
 const MAX_DOCUMENT_BYTES: u64 = 1 << 20;
-/// What a safetensors header has for each tensor besides its name, rounded up.
+/// The bytes that a safetensors header takes for each tensor besides its name, rounded up.
 const TENSOR_ENTRY_BYTES: u64 = 100;
 /// Without an index, the first read of a header is a small part of its file, within these bounds.
 const FIRST_READ_BYTES: [u64; 2] = [512, 256 << 10];
@@ -33,9 +35,9 @@ pub(super) const POINTER_BYTES: RangeInclusive<u64> = 114..=141;
 /// Bytes of a file that [`Declarations::record`] needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Read {
-    /// Its position in the list of files.
+    /// The file's position in the list of files.
     pub file: usize,
-    /// Not empty, and within the file.
+    /// The byte range to read. It is not empty, and lies within the file.
     pub range: Range<u64>,
     path: String,
     size_bytes: u64,
@@ -59,7 +61,7 @@ pub(super) enum Need {
     AnyWeights,
 }
 
-/// A fault that a file's content shows.
+/// A defect that a file's content reveals.
 #[derive(Debug)]
 pub(super) enum Fault {
     LfsPointer,
@@ -68,9 +70,10 @@ pub(super) enum Fault {
     Blank,
     /// Tensors without any numbers, as ZeRO-3 saves them if it has not gathered the weights.
     Hollow,
-    /// With the length that the file declares, if that is known.
+    /// The file is truncated. Holds the length that it declares, if that is known.
     Cut(Option<u64>),
-    /// The index has these tensors in the file, and the file has no others that could be them under a new name.
+    /// The index places these tensors in the file, but the file lacks them, and has too few unknown tensors for them to
+    /// be merely renamed.
     Lacks(Vec<String>),
 }
 
@@ -84,17 +87,18 @@ pub struct Declarations {
     pub(super) needs: BTreeMap<String, Vec<Need>>,
     pub(super) faults: BTreeMap<String, Fault>,
     pub(super) read: BTreeSet<String>,
-    /// Those of them that have a valid header of this format.
+    /// The files that were read and have a valid safetensors header.
     pub(super) safetensors: BTreeSet<String>,
     pub(super) unread: Sample,
-    /// For each shard that lacks tensors of its index, one of them. Without a fault, they look tied, computed or renamed.
+    /// For each shard that lacks tensors of its index, one such tensor. If the shard has no entry in `faults`, they
+    /// appear to be tied, computed or renamed.
     pub(super) unstored: BTreeMap<String, String>,
-    /// Tensors that are in another shard than their index says, each after its shard's directory.
+    /// The tensors that are in another shard than their index says, each prefixed with its shard's directory.
     pub(super) moved: BTreeSet<String>,
-    /// Saved by Apple's MLX.
+    /// Whether the model was saved by Apple's MLX.
     pub(super) is_mlx: bool,
     pub(super) numbers: BTreeMap<String, Numbers>,
-    /// By the file that names it.
+    /// The architecture names, by the path of the file that declares each.
     pub(super) architectures: BTreeMap<String, String>,
     configured: Tensors,
     files: usize,
@@ -121,7 +125,7 @@ fn has_header(path: &str) -> bool {
         && (matches!(format_of(path), Some("safetensors" | "pytorch" | "gguf")) || path.ends_with(".onnx"))
 }
 
-/// What a download tool saves in place of a file that it may not read.
+/// Whether the bytes are an HTML page, which a download tool saves in place of a file that it may not read.
 fn is_web_page(bytes: &[u8]) -> bool {
     ["<!doctype html", "<html"].iter().any(|mark| {
         let start = bytes.trim_ascii_start().get(..mark.len());
@@ -132,7 +136,7 @@ fn is_web_page(bytes: &[u8]) -> bool {
 impl Declarations {
     /// The reads of the documents among `files` (path and size) that describe the model's parts.
     pub fn documents(&mut self, files: &[(&str, u64)]) -> Vec<Read> {
-        // No shorter text declares anything.
+        // A document of 16 bytes or fewer cannot declare anything.
         self.first_reads(files, |path, size| {
             (size > 16 && is_document(path, size)).then_some(size)
         })
@@ -171,7 +175,7 @@ impl Declarations {
             })
         };
         let mut reads = Vec::from_iter(files.iter().enumerate().filter_map(read));
-        // Within the limits, the result must not depend on the order of a listing.
+        // Sort first, so that which files fall within the limits does not depend on the order of a listing.
         reads.sort_by_cached_key(|read| (Reverse(read.size_bytes), read.path.clone()));
         reads.retain(|read| {
             self.files += 1;
@@ -190,7 +194,8 @@ impl Declarations {
         fits
     }
 
-    /// Takes the bytes of a read, and returns the next one that the file needs. With other bytes, it counts as unread.
+    /// Records the bytes of a read, and returns the next read that the file needs. If `bytes` has the wrong length, the
+    /// file counts as unread.
     pub fn record(&mut self, read: Read, bytes: &[u8]) -> Option<Read> {
         let Read {
             path,
@@ -251,7 +256,7 @@ impl Declarations {
         None
     }
 
-    /// `tensors` are those of the shard at `path`, in sorted order.
+    /// Compares a shard's tensors with its index. `tensors` are those of the shard at `path`, in sorted order.
     fn compare_with_index(&mut self, path: &str, tensors: Vec<String>) -> Option<Fault> {
         let index = self.indexes.values().find(|index| index.contains_key(path))?;
         let expected = &index[path];
@@ -272,8 +277,8 @@ impl Declarations {
         (lacking.len() > unknown.len()).then_some(Fault::Lacks(lacking))
     }
 
-    /// Serves reads one after the other. `read` fills the buffer from an offset of the file at a position in the list,
-    /// and returns whether it could. So does this, of all reads.
+    /// Performs the reads in sequence. `read` gets a file's position in the list, an offset and a buffer to fill, and
+    /// returns whether it succeeded. Returns whether all reads succeeded.
     pub fn serve(
         &mut self,
         mut reads: Vec<Read>,
@@ -291,7 +296,7 @@ impl Declarations {
         is_read
     }
 
-    /// The files whose content speaks against the model.
+    /// The files whose content suggests that the model is broken.
     pub fn suspects(&self) -> impl Iterator<Item = &str> {
         let is_odd = |path: &&String| path.ends_with(".safetensors") && !self.safetensors.contains(*path);
         let odd = self
@@ -302,7 +307,8 @@ impl Declarations {
         self.faults.keys().chain(odd).map(String::as_str)
     }
 
-    /// Other `.bin` files may be raw numbers, which can start with zeros.
+    /// Whether the file's format must start with a header. Other `.bin` files may be raw numbers, which can start with
+    /// zeros.
     fn starts_with_header(&self, path: &str) -> bool {
         matches!(format_of(path), Some("safetensors" | "gguf"))
             || self.indexes.values().any(|index| index.contains_key(path))
@@ -378,7 +384,7 @@ fn needs(dir: &str, name: &str, json: &Value) -> Vec<Need> {
             modules.iter().filter_map(need).take(MAX_NEEDS).collect()
         }
         ("adapter_config.json", json) if json["peft_type"].is_string() => vec![Need::Weights(dir.into())],
-        // timm has its own keys.
+        // timm uses `pretrained_cfg` instead of `architectures`.
         ("config.json", json)
             if json["architectures"][0].is_string() || json["pretrained_cfg"].is_object() =>
         {

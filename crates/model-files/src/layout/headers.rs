@@ -5,22 +5,22 @@ use std::{collections::BTreeMap, io::ErrorKind, ops::Range};
 
 /// The most that is read of one header, or of a document such as an index.
 pub(super) const MAX_READ_BYTES: u64 = 32 << 20;
-/// A larger ONNX file is taken to hold its own weights.
+/// The largest ONNX file that is searched for external data. A larger one is assumed to hold its own weights.
 const MAX_GRAPH_BYTES: u64 = 8 << 20;
 const MAX_DATA_FILES: usize = 1024;
-/// How the files start that stand for large ones in a git repository: those of Git LFS and of Xet.
+/// The first bytes of Git LFS and Xet pointer files, which replace large files in a git repository.
 const POINTER_STARTS: [&[u8]; 2] = [
     b"version https://git-lfs.github.com/spec/",
     b"version https://hf.co/spec/xet/",
 ];
 const ZIP_START: &[u8] = b"PK\x03\x04";
 const ZIP_END: &[u8] = b"PK\x05\x06";
-/// The record that ends a ZIP file, without and with the longest comment.
+/// The size of the record that ends a ZIP file, without a comment and with the longest one.
 const ZIP_END_BYTES: Range<usize> = 22..22 + 0xffff;
 
-/// How many numbers some tensors have, by type.
+/// The number of tensor elements, by data type.
 pub(super) type Numbers = BTreeMap<String, u64>;
-/// The most types that are counted in one file. About twenty exist.
+/// The maximum number of data types that are counted in one file. About twenty exist.
 const MAX_TYPES: usize = 64;
 
 pub(super) fn count(numbers: &mut Numbers, dtype: &str, count: u64) {
@@ -43,7 +43,7 @@ pub(super) enum Header {
     Safetensors {
         tensors: Vec<String>,
         is_mlx: bool,
-        /// It has what ZeRO-3 or FSDP leaves in place of weights that it has not gathered.
+        /// Whether the file has the placeholders that ZeRO-3 or FSDP leaves for weights that it has not gathered.
         is_partitioned: bool,
         numbers: Numbers,
     },
@@ -59,7 +59,7 @@ pub(super) enum Header {
     LfsPointer,
 }
 
-/// `bytes` start at `offset` of a file in this format.
+/// Parses a header or trailer. `bytes` start at `offset` of a file in this format.
 pub(super) fn parse(format: Option<&str>, size_bytes: u64, offset: u64, bytes: &[u8]) -> Header {
     match format {
         _ if offset > 0 => zip_end(bytes),
@@ -162,13 +162,13 @@ fn gguf(size_bytes: u64, bytes: &[u8]) -> Header {
         Err(_) => match bytes.len() as u64 {
             read if read == size_bytes => Header::Cut(None),
             MAX_READ_BYTES.. => Header::Unknown,
-            // The header holds the tokenizer, and does not say how long it is.
+            // Read more. The header includes the tokenizer, and does not declare its own length.
             read => Header::Needs(0..(8 * read).clamp(1 << 20, MAX_READ_BYTES).min(size_bytes)),
         },
     }
 }
 
-/// PyTorch's files are ZIP archives, whose directory comes last.
+/// Checks that a PyTorch file is complete. It is a ZIP archive, so its directory must be at the end.
 fn zip_end(tail: &[u8]) -> Header {
     let mut records = tail.windows(ZIP_END_BYTES.start).rev();
     match records.any(|record| record.starts_with(ZIP_END)) {
@@ -177,7 +177,8 @@ fn zip_end(tail: &[u8]) -> Header {
     }
 }
 
-/// A protobuf message: the IR version, up to five short fields, and then the graph with its length.
+/// The least length of an ONNX file. It is a protobuf message: the IR version, up to five short fields, and then the
+/// graph with its length.
 fn onnx_graph_end(bytes: &[u8]) -> Option<u64> {
     const GRAPH: u64 = 7;
     let varint = |at: &mut u64| {
@@ -201,13 +202,14 @@ fn onnx_graph_end(bytes: &[u8]) -> Option<u64> {
             _ => return None,
         }
     }
-    // The operator sets follow, and a model needs one.
+    // Add one byte, because at least one operator set must follow the graph.
     at.checked_add(1)
 }
 
-/// The files that an ONNX model's tensors refer to. Tensors can be at any depth, so their entries are found by the key.
+/// The external files that an ONNX model's tensors refer to, each with its least length. Tensors can be nested at any
+/// depth, so this scans for the `location` key.
 fn external_data(mut bytes: &[u8]) -> BTreeMap<String, u64> {
-    /// One short `TensorProto.external_data`: its key, its value, and what follows.
+    /// Parses one short `TensorProto.external_data` entry into its key, its value, and the remaining bytes.
     fn entry(bytes: &[u8]) -> Option<(&[u8], &str, &[u8])> {
         let (entry, rest) = field(0x6a, bytes)?;
         let (key, value) = field(0x0a, entry)?;
@@ -230,7 +232,7 @@ fn external_data(mut bytes: &[u8]) -> BTreeMap<String, u64> {
         while let Some((b"offset" | b"length", number, rest)) = entry(bytes) {
             (end, bytes) = (end.saturating_add(number.parse().unwrap_or(0)), rest);
         }
-        // `data_location` says whether the entries count.
+        // The entries apply only if the `data_location` field that follows is `EXTERNAL`.
         if bytes.starts_with(&[0x70, 1]) && !path.contains("..") && !path.contains('\\') {
             let known = files.entry(path.trim_start_matches("./").into()).or_default();
             *known = end.max(*known);

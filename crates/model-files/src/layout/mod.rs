@@ -26,7 +26,7 @@ struct Alternative {
     name: Name,
     /// Positions in the list of files.
     files: Vec<usize>,
-    /// Of its weights. `None` for an index without any of its shards.
+    /// The total size of its weights. `None` for an index without any of its shards.
     size_bytes: Option<u64>,
 }
 

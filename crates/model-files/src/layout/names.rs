@@ -1,4 +1,4 @@
-//! What a file's path says about it. This is the fallback where a model declares nothing.
+//! Classifies files by their paths. This is the fallback where a model declares nothing.
 
 use crate::Sample;
 use std::collections::BTreeSet;
@@ -17,7 +17,7 @@ pub(crate) const FORMATS: [(&str, &[&str]); 11] = [
     ("tensorrt", &["engine"]),
     ("rust", &["ot"]),
 ];
-/// How libraries name a model's main weights.
+/// The file stems that libraries use for a model's main weights.
 const MAIN_STEMS: [&str; 9] = [
     "consolidated",
     "diffusion_flax_model",
@@ -29,7 +29,7 @@ const MAIN_STEMS: [&str; 9] = [
     "rust_model",
     "tf_model",
 ];
-/// How exporters start the names of a model's ONNX graphs.
+/// The prefixes that exporters give to the names of a model's ONNX graphs.
 const GRAPH_PREFIXES: [&str; 4] = [
     "model_",
     "encoder_model",
@@ -113,7 +113,7 @@ pub(crate) fn is_trainer_file(name: &str) -> bool {
     prefixes.iter().any(|prefix| name.starts_with(prefix))
 }
 
-/// The directory of the checkpoint whose training this file resumes, if it looks like that.
+/// If the file looks like state for resuming training, returns the directory of its checkpoint.
 pub(crate) fn resumes(path: &str) -> Option<&str> {
     let (dir, name) = split(path);
     let (parent, last) = split(dir);
@@ -130,7 +130,7 @@ pub(crate) fn resumes(path: &str) -> Option<&str> {
     {
         Some(parent)
     } else {
-        // The arguments are a few kilobytes, and describe the model.
+        // `training_args` does not count, because it is only a few kilobytes and describes the model.
         (is_tensors && is_trainer_file(name) && !name.starts_with("training_args")).then_some(dir)
     }
 }
@@ -148,7 +148,7 @@ pub(crate) fn indexed(path: &str) -> Option<String> {
     Some(join(dir, &format!("{}.{extension}", parts.join("."))))
 }
 
-/// The same for the files that are loaded together: the shards of a series, or a graph and its data.
+/// A label that is equal for all files that are loaded together: the shards of a series, or a graph and its data.
 pub fn weight_set(path: &str) -> String {
     let bundle = [".onnx", ".mlpackage/", ".mlmodelc/"]
         .iter()
@@ -198,16 +198,18 @@ pub(crate) struct Name {
     pub(crate) format: &'static str,
     /// The component's directory, without subdirectories such as `onnx/` or `Q8_0/`.
     pub(crate) home: String,
-    /// Tells the weights in one directory apart. Empty for those that a library loads by default.
+    /// The part of the name that distinguishes the weights in one directory. Empty for those that a library loads by
+    /// default.
     pub(crate) role: String,
-    /// Such as `fp16`. A loader takes it only if it is told to.
+    /// The variant, such as `fp16`. A loader uses it only if it is told to.
     pub(crate) variant: String,
-    /// Converted from the main weights of its directory, whatever it is called.
+    /// Whether the weights were converted from the main weights of their directory, whatever their name.
     pub(crate) is_export: bool,
-    /// The publisher's own checkpoint, which libraries do not load.
+    /// Whether this is the publisher's original checkpoint, which libraries do not load.
     pub(crate) is_original: bool,
     pub(crate) is_companion: bool,
-    /// Such as `speaker.pt`: the model's own code opens it, and does not look for `speaker.safetensors`.
+    /// Whether the model's own code opens the file by name. For example, it opens `speaker.pt`, and does not look for
+    /// `speaker.safetensors`.
     is_opened_by_name: bool,
 }
 
@@ -278,7 +280,7 @@ impl Name {
         }
         let is_whole =
             !self.is_companion && (self.is_export || (self.role.is_empty() && self.variant.is_empty()));
-        // An exporter splits off encoders and projectors, but these come from checkpoints of their own.
+        // An exporter splits off encoders and projectors, but codecs, VAEs and vocoders come from separate checkpoints.
         let is_separate = ["codec", "vae", "vocoder"]
             .iter()
             .any(|word| other.role.contains(word));
@@ -298,7 +300,7 @@ pub(crate) struct Series<'a> {
 }
 
 impl<'a> Series<'a> {
-    /// The series that `path` belongs to, its number in it, and how many digits that has.
+    /// Returns the series that `path` belongs to, its shard number, and how many digits that number has.
     pub(crate) fn parse(path: &'a str) -> Option<(Self, usize, usize)> {
         let separator = if path.contains(".gguf.part") { "of" } else { "-of-" };
         let (head, rest) = path.rsplit_once(separator)?;

@@ -1,4 +1,4 @@
-//! Which files of a commit are pulled together, and whether those that are there make a model.
+//! Which files of a commit are pulled together, and whether the files that are present form a model.
 
 use super::{
     Alternative, Layout, complete,
@@ -9,7 +9,8 @@ use super::{
 use mooncake_proto::api::WarningCode;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Files that are no weights count as small up to this size, and configurations and tokenizers up to the total.
+/// A file that is not weights counts as small up to this size. Configurations and tokenizers count as small up to
+/// `MAX_SMALL_BYTES`, the limit for all small files together.
 const SMALL_FILE_BYTES: u64 = 16 << 20;
 const MAX_SMALL_BYTES: u64 = 128 << 20;
 const TEXT_EXTENSIONS: [&str; 8] = ["json", "model", "txt", "tiktoken", "jinja", "py", "yaml", "md"];
@@ -31,13 +32,14 @@ const COMPONENTS: [&str; 12] = [
     "vae",
     "vqvae",
 ];
-/// A smaller commit with one set of weights is not worth two jobs.
+/// A commit below this size with one set of weights is pulled whole, because it is not worth two jobs.
 const TINY_COMMIT_BYTES: u64 = 2 << 20;
 /// Small weights that are this many times smaller than the largest, such as voices, count as small files.
 const MINOR_RATIO: u64 = 100;
 /// Weights that are this many times smaller than the default ones are a head or a tokenizer, and not another precision.
 const HEAD_RATIO: u64 = 10;
-/// Each set of weights is stored with its own copy of small files. Besides configurations, they add at most this part.
+/// Each set of weights is stored with its own copy of the small files. Apart from configurations, they may add at most
+/// the weights' size divided by this.
 const EXTRAS_DIVISOR: u64 = 4;
 
 fn has_extension(path: &str, extensions: &[&str]) -> bool {
@@ -114,7 +116,8 @@ pub fn onnx_with_external_data(files: &[(&str, u64)]) -> Vec<bool> {
 
 /// For each file of a commit, the label that it shares with the files that are loaded with it. `None` for small files.
 ///
-/// The masters have no index to read. One whose shards have no usual name is taken to cover all such weights beside it.
+/// The masters cannot read an index's content. So if its shards have no conventional names, it is assumed to cover all
+/// such weights in its directory.
 fn sets(files: &[(&str, u64)]) -> Vec<Option<String>> {
     let layout = Layout::new(files, &Declarations::default());
     let mut sets = Vec::from_iter(
@@ -155,8 +158,8 @@ fn sets(files: &[(&str, u64)]) -> Vec<Option<String>> {
 
 /// For each file (path and size), whether a pull of `wanted` includes it.
 ///
-/// Weights come with their set and small files, so that their directory can be loaded. Small files beyond the limit
-/// come together, and any other file alone.
+/// Weights are pulled with the rest of their set and the small files, so that their directory can be loaded. Small
+/// files beyond the limit are pulled as one group, and any other file alone.
 pub fn pull_set(files: &[(&str, u64)], wanted: &str) -> Vec<bool> {
     let Some(asked) = files.iter().position(|(path, _)| *path == wanted) else {
         return vec![false; files.len()];
@@ -190,7 +193,7 @@ pub fn pull_set(files: &[(&str, u64)], wanted: &str) -> Vec<bool> {
     pulled
 }
 
-/// Such as `unet`, `text_encoder_2` or `2_Dense`.
+/// Whether `dir` is a conventional component directory, such as `unet`, `text_encoder_2` or `2_Dense`.
 fn is_usual_component(dir: &str) -> bool {
     let is_number = |text: &str| text.parse::<u8>().is_ok();
     let name = match (dir.split_once('_'), dir.rsplit_once('_')) {
@@ -273,7 +276,8 @@ pub fn missing_part(
     if let Some((path, _)) = absent.iter().find(is_needed) {
         return Some(format!("it lacks {:?}", mooncake_proto::text::cut(path)));
     }
-    // Small files come together, and with them the documents of other models in subdirectories.
+    // Small files are pulled together, so they can include the documents of other models in subdirectories. Ignore
+    // those.
     let applies = |(path, size): &(&str, u64)| {
         !is_document(path, *size) || !path.contains('/') || homes.contains(split(path).0)
     };

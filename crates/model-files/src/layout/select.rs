@@ -17,23 +17,24 @@ use std::{
     str::FromStr,
 };
 
-/// llama.cpp loads this one unless it is told another.
+/// The quantization that llama.cpp loads by default.
 const DEFAULT_QUANTIZATION: &str = "Q4_K_M";
-/// No precision makes a checkpoint this many times smaller, so such a file is something else.
+/// A file that is this many times smaller than a checkpoint is not its counterpart, because no lower precision saves
+/// that much.
 const MAX_SIZE_RATIO: u64 = 10;
-/// The same for an export, which may be quantized or split into graphs.
+/// Like `MAX_SIZE_RATIO`, but for an export, which may be quantized or split into graphs.
 const MAX_EXPORT_RATIO: u64 = 40;
 /// An optimizer's state is never this many times as large as the weights that it trains.
 const MAX_STATE_RATIO: u64 = 100;
-/// Files that get their own warning.
+/// The maximum number of dropped files that get their own warning.
 const MAX_DETAILS: usize = 1000;
-/// Kept alternatives of one directory that another is compared with.
+/// The maximum number of kept alternatives in one directory that another alternative is compared with.
 const MAX_COUNTERPARTS: usize = 256;
 
 /// The one format of weights to keep: `auto`, a format, or `gguf:QUANTIZATION`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Weights {
-    /// `None`: the best one that the model has.
+    /// The format to keep. `None` means the best one that the model has.
     pub(crate) format: Option<&'static str>,
     quantization: Option<String>,
 }
@@ -78,7 +79,7 @@ impl fmt::Display for Weights {
 /// Why a file is dropped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Reason {
-    /// With the label of the counterpart.
+    /// The file duplicates the kept alternative with this label.
     CopyOf(String),
     TrainingState,
 }
@@ -96,7 +97,7 @@ impl Weights {
         declared: &Declarations,
     ) -> Result<Vec<Option<Reason>>, Error> {
         let layout = Layout::new(files, declared);
-        // An encoder can be all that a repository is about.
+        // If the repository has only companions, such as an encoder, they are the model.
         let has_model = layout.all().any(|it| !it.name.is_companion);
         let is_model = |it: &Alternative| !(has_model && it.name.is_companion);
         self.check_format(layout.all().filter(|it| is_model(it)))?;
@@ -144,7 +145,7 @@ impl Weights {
                 unmatched.list()
             )));
         }
-        // A lone `scaler.pt` may be part of a model.
+        // A `scaler` or `scheduler` file alone does not prove training state, because it may be part of a model.
         let is_evidence = |path: &str| {
             !["scaler", "scheduler"]
                 .iter()
@@ -193,7 +194,8 @@ impl Weights {
         }
     }
 
-    /// Goes through the alternatives of one directory from the best, and keeps those that no earlier one stands for.
+    /// Goes through the alternatives of one directory in order of preference, and keeps those that no earlier one makes
+    /// redundant.
     fn choose_formats<'a>(
         &self,
         home: &'a [Alternative],
@@ -222,7 +224,7 @@ impl Weights {
         kept
     }
 
-    /// Among the GGUF files of one component. Empty if there is no telling.
+    /// Chooses among the GGUF files of one component. Empty if none has the wanted quantization.
     fn choose_quantizations<'a>(&self, all: &[&'a Alternative]) -> Vec<&'a Alternative> {
         let with = |name| Vec::from_iter(all.iter().copied().filter(|it| has_quantization(&it.label, name)));
         match all {
@@ -314,7 +316,7 @@ pub(crate) fn report(files: &[(&str, u64)], reasons: &[Option<Reason>], is_detai
     warnings
 }
 
-/// Says how many bytes `--weights` would save.
+/// A warning that says how many bytes `--weights` would save.
 pub(crate) fn duplicates(files: &[(&str, u64)], declared: &Declarations) -> Option<Warning> {
     let (spare_bytes, what, option) = match Weights::AUTO.select(files, declared) {
         Ok(reasons) => {

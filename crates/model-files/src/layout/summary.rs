@@ -1,4 +1,4 @@
-//! What kind of model a set of files is, for people.
+//! Summarizes what kind of model a set of files is, for display.
 
 use super::{
     Alternative, Layout, complete,
@@ -102,7 +102,7 @@ pub fn summarize(files: &[(&str, u64)], declared: &Declarations) -> ModelSummary
     summary
 }
 
-/// `None` unless the header of each of its files is known.
+/// Counts an alternative's tensor elements by data type. `None` unless the header of each of its files is known.
 fn numbers(part: &Alternative, files: &[(&str, u64)], declared: &Declarations) -> Option<Numbers> {
     let mut all = Numbers::new();
     for path in part

@@ -6,7 +6,7 @@ use super::{
 };
 use std::collections::BTreeSet;
 
-/// Documentation, figures and samples.
+/// The extensions of documentation, figures and samples.
 const FOR_PEOPLE: [&str; 12] = [
     "gif", "jpeg", "jpg", "md", "mov", "mp4", "pdf", "png", "svg", "webm", "webp", "ipynb",
 ];
@@ -56,7 +56,7 @@ const SUPPLIED: [&str; 6] = [
 /// What a model's `config.json` says about its tensors.
 #[derive(Debug, Default)]
 pub(super) struct Tensors {
-    /// A draft head follows them as one more.
+    /// The number of hidden layers. A draft head is numbered as a further layer.
     layers: Option<u64>,
     has_own_head: bool,
 }
@@ -95,11 +95,11 @@ pub(super) fn is_supplied_component(dir: &str, is_absent: impl Fn(&str) -> bool)
     SUPPLIED.contains(&name) || partner.is_some_and(|partner| is_absent(&names::join(parent, &partner)))
 }
 
-/// The files that a loader leaves alone because it opens intact weights instead.
+/// The damaged files that a loader does not open, because it opens intact weights instead.
 pub(super) struct Unopened<'a> {
     /// PyTorch files beside safetensors of the same weights.
     shadowed: BTreeSet<&'a str>,
-    /// Those, and all other formats, variants and quantizations of intact weights.
+    /// The `shadowed` files, and all other formats, variants and quantizations of intact weights.
     alternatives: BTreeSet<&'a str>,
 }
 
@@ -135,12 +135,12 @@ impl<'a> Unopened<'a> {
         }
     }
 
-    /// Whether damage to this file stops no loader.
+    /// Whether this file can be damaged without affecting any loader.
     pub(super) fn may_be_damaged(&self, path: &str) -> bool {
         self.shadowed.contains(path)
     }
 
-    /// Whether a clone loads without fetching this file from Git LFS.
+    /// Whether a git clone loads even if this file is still a Git LFS pointer.
     pub(super) fn may_be_pointer(&self, path: &str) -> bool {
         let name = split(path).1.to_ascii_lowercase();
         self.alternatives.contains(path)
@@ -152,7 +152,7 @@ impl<'a> Unopened<'a> {
     }
 }
 
-/// Whether `own` serves for `other`, and no library would prefer `other` to it.
+/// Whether `own` can be used instead of `other`, and no library would prefer `other` to it.
 fn replaces(own: &Name, other: &Name) -> bool {
     let rank = |name: &Name| {
         let format = names::FORMATS

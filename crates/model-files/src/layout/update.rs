@@ -1,4 +1,4 @@
-//! What a new version lacks that only the version before it can show.
+//! Detects what a new version lacks by comparing it with the previous version.
 
 use super::{
     complete::{has_main_weights, is_weights},
@@ -8,11 +8,11 @@ use super::{
 use mooncake_proto::text::cut;
 use std::collections::BTreeSet;
 
-/// Describes the files (path and size) of `new` if an engine that loads `old` could not load them. An upload that has
-/// not reached its weights or its index has no gap of its own.
+/// Describes what is wrong with the files (path and size) of `new`, if an engine that loads `old` could not load them.
+/// An unfinished upload that lacks its weights or its index looks complete by itself.
 pub fn lost_in_update(old: &[(&str, u64)], new: &[(&str, u64)]) -> Option<String> {
     let (before, after) = (Forms::of(old), Forms::of(new));
-    // Weights in a format that is not recognized would be of a similar size.
+    // The new weights may be in an unrecognized format, but would then have a similar total size.
     let is_below = |divisor| total_bytes(new.iter()) < total_bytes(old.iter()) / divisor;
     let is_replaced = |form: &&(&str, &str)| after.variants.contains(form) && !after.defaults.contains(form);
     if let Some((dir, _)) = before.defaults.iter().find(is_replaced) {
@@ -45,7 +45,7 @@ pub fn lost_in_update(old: &[(&str, u64)], new: &[(&str, u64)]) -> Option<String
 /// The files from which loaders learn what a model is.
 const CONFIGS: [&str; 4] = ["config.json", "params.json", "model_index.json", "modules.json"];
 
-/// As verl, FSDP and DeepSpeed name them.
+/// Whether the file is one training rank's shard, as verl, FSDP and DeepSpeed name them.
 fn is_rank_shard(path: &str) -> bool {
     let name = split(path).1;
     (name.contains("_world_size_") && name.contains("_rank_"))
@@ -56,22 +56,22 @@ fn is_rank_shard(path: &str) -> bool {
 #[derive(Default)]
 struct Forms<'a> {
     has_model: bool,
-    /// Those of a whole model, unlike an adapter or the shards of a trainer's ranks.
+    /// Whether there are weights of a whole model, as opposed to an adapter or the shards of a trainer's ranks.
     has_main_weights: bool,
     has_adapter: bool,
-    /// It has one at the top, with its configuration.
+    /// Whether there is an adapter with its configuration in the top directory.
     is_adapter: bool,
     has_rank_shards: bool,
-    /// At the top, where loaders look.
+    /// Whether there is a configuration in the top directory, where loaders look for it.
     has_config: bool,
-    /// All of its weights are in formats that do not describe the model.
+    /// Whether all weights are in formats that do not describe the model, and so need a configuration.
     needs_config: bool,
     has_weights: bool,
     has_shards: bool,
     has_index: bool,
-    /// The directory and format of what a loader takes unless it is told otherwise.
+    /// The directory and format of each set of weights that a loader takes by default.
     defaults: BTreeSet<(&'a str, &'static str)>,
-    /// Those of files such as `model.fp16.safetensors` and `model_quantized.onnx`.
+    /// The directory and format of each variant, such as `model.fp16.safetensors` and `model_quantized.onnx`.
     variants: BTreeSet<(&'a str, &'static str)>,
 }
 
@@ -100,7 +100,7 @@ impl<'a> Forms<'a> {
             forms.has_index |= names::indexed(path).is_some();
             let Some(name) = Name::of(path) else { continue };
             let format = match name.format {
-                // One loader takes either.
+                // The same loader reads both formats, so treat them as one.
                 "safetensors" | "pytorch" => "pytorch",
                 "onnx" if !path.ends_with(".onnx") => continue,
                 other => other,

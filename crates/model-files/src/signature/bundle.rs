@@ -16,7 +16,7 @@ const BUNDLE_TYPE: &str = "application/vnd.dev.sigstore.bundle";
 pub(super) const PAYLOAD_TYPE: &str = "application/vnd.in-toto+json";
 const STATEMENT_TYPE: &str = "https://in-toto.io/Statement/v1";
 const PREDICATE_TYPE: &str = "https://model_signing/signature/v1.0";
-/// Each is tried with each key.
+/// The maximum number of signatures in a bundle. Each is tried with each key.
 const MAX_SIGNATURES: usize = 8;
 
 #[derive(Deserialize)]
@@ -54,7 +54,7 @@ struct Signed {
     sig: String,
 }
 
-/// Read first, because other kinds of statement have other fields.
+/// The type fields of a statement. They are parsed first, because other kinds of statement have other fields.
 #[derive(Deserialize)]
 struct Kind {
     #[serde(rename = "_type")]
@@ -113,7 +113,7 @@ fn require(what: &str, found: &str, expected: &str) -> Result<(), Error> {
     }
 }
 
-/// What a DSSE signature covers.
+/// The bytes that a DSSE signature covers.
 pub(super) fn message(payload: &[u8]) -> Vec<u8> {
     let head = format!("DSSEv1 {} {PAYLOAD_TYPE} {} ", PAYLOAD_TYPE.len(), payload.len());
     [head.as_bytes(), payload].concat()

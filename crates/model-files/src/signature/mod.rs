@@ -25,11 +25,11 @@ use std::{
 
 /// Largest signature that is read: about 150,000 files.
 pub const MAX_BYTES: u64 = 32 << 20;
-/// Starts the message of a refusal.
+/// The start of the message with which a node refuses a model.
 pub const REFUSAL: &str = "the model fails the signature check";
 /// Largest PEM file of public keys.
 pub const MAX_KEY_FILE_BYTES: u64 = 64 << 10;
-/// What the tool leaves out by default. Its first releases did not record that.
+/// The paths that `model-signing` leaves out by default. Its first releases did not record that in the signature.
 const GIT_PATHS: [&str; 4] = [".git", ".gitattributes", ".github", ".gitignore"];
 
 /// Why a model does not count as signed.
@@ -192,7 +192,7 @@ impl Signature {
     }
 }
 
-/// The SHA-256 of a file, if its manifest entry tells.
+/// The SHA-256 of a file, if its manifest entry determines it.
 pub fn known_digest(checksum: &Checksum, size_bytes: u64) -> Option<Digest> {
     match size_bytes {
         0 => Some(Digest::sha256(b"")),

@@ -13,7 +13,7 @@ fn key_pair(name: &str) -> (EcdsaKeyPair, Key) {
     (pair, key[0].clone())
 }
 
-/// Each file contains its own name.
+/// Builds a statement for files whose content is their own name.
 fn statement(names: &[&str]) -> Value {
     let digest = |name: &str| Digest::sha256(name.as_bytes());
     let root = Vec::from_iter(names.iter().flat_map(|name| *digest(name).as_bytes()));
@@ -49,7 +49,7 @@ fn parse(bundle: &Value) -> Result<Signature, Error> {
 }
 
 #[test]
-fn only_the_signing_key_verifies_and_the_hint_decides_nothing() {
+fn only_the_signing_key_verifies_regardless_of_the_key_hint() {
     let (own, other) = (key_pair("own.pub"), key_pair("other.pub"));
     let mut bundle = sign(&own, &statement(&["a"]));
     let signer = |bundle: &Value, keys: &[&Key]| parse(bundle).unwrap().signer(keys).map(Key::to_string);
@@ -68,7 +68,7 @@ fn only_the_signing_key_verifies_and_the_hint_decides_nothing() {
 }
 
 #[test]
-fn a_listing_loses_ignored_files_and_gains_checksums() {
+fn signature_drops_ignored_files_from_a_listing_and_adds_checksums() {
     let signature = parse(&sign(&key_pair("k"), &statement(&["a", "b", "c", "docs/signed"]))).unwrap();
     let entry = |(path, checksum): (&str, &str)| Entry {
         path: path.into(),
@@ -116,7 +116,7 @@ fn a_listing_loses_ignored_files_and_gains_checksums() {
 }
 
 #[test]
-fn other_modes_and_damage_are_named() {
+fn errors_name_the_unsupported_mode_or_the_malformed_part() {
     let key = key_pair("k");
     for (pointer, value, cause) in [
         (

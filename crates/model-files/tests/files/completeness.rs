@@ -68,7 +68,7 @@ fn a_remote_listing_is_judged_by_names_and_sizes() {
     }
 }
 
-/// One tensor of 2,000 bytes for each name.
+/// Builds a safetensors file with one tensor of 2,000 bytes for each name.
 fn safetensors(tensors: &[&str]) -> Vec<u8> {
     let mut header = json!({"__metadata__": {"format": "pt"}});
     for (at, name) in tensors.iter().enumerate() {
@@ -84,7 +84,7 @@ fn safetensors(tensors: &[&str]) -> Vec<u8> {
     .concat()
 }
 
-/// A header that takes several reads, and 512 numbers as Q4_K.
+/// Builds a GGUF file with a header that takes several reads, and a Q4_K tensor of 512 elements.
 fn gguf() -> Vec<u8> {
     let text = |text: &str| [&(text.len() as u64).to_le_bytes(), text.as_bytes()].concat();
     let [one, zero, numbers] = [1u64, 0, 512].map(u64::to_le_bytes);
@@ -109,7 +109,7 @@ fn gguf() -> Vec<u8> {
     file
 }
 
-/// The codes of the warnings that stop a pin.
+/// Lists a directory with these files, and returns the codes of the warnings that mark the model as incomplete.
 fn faults(files: &[(&str, &[u8])], exclude: &str) -> String {
     let dir = folder(&Vec::from_iter(files.iter().map(|(path, _)| *path)));
     files
@@ -124,7 +124,7 @@ fn faults(files: &[(&str, &[u8])], exclude: &str) -> String {
 }
 
 #[test]
-fn a_file_must_be_as_long_as_it_declares() {
+fn file_shorter_than_its_header_declares_is_reported_as_truncated() {
     let names = Vec::from_iter((0..50).map(|n| format!("layer.{n}")));
     let zip = [&b"PK\x03\x04"[..], &[1; 100_000], b"PK\x05\x06", &[0; 18]].concat();
     let onnx = [&b"\x08\x08\x12\x05torch\x3a\x80\x20"[..], &[1; 4096], b"\x42"].concat();
@@ -158,7 +158,7 @@ fn a_file_must_be_as_long_as_it_declares() {
 }
 
 #[test]
-fn an_index_decides_which_shards_exist_and_what_they_hold() {
+fn shards_and_tensors_that_the_index_names_must_exist() {
     let [zero, one, two] = [0, 1, 2].map(|n| format!("model-0000{n}-of-00002.safetensors"));
     let [a, b, c] = ["a", "b", "c"].map(|name| safetensors(&[name]));
     let index = json!({"weight_map": {"a": zero, "b": one, "c": two}}).to_string();
@@ -212,7 +212,7 @@ fn an_index_decides_which_shards_exist_and_what_they_hold() {
 }
 
 #[test]
-fn tied_renamed_unused_and_moved_tensors_are_no_fault() {
+fn tied_renamed_unused_and_moved_tensors_are_not_reported_missing() {
     let [one, two] = [1, 2].map(|n| format!("model-0000{n}-of-00002.safetensors"));
     for (absent, first, second, expected) in [
         ("encoder.embed_tokens.weight", &["a"][..], &["b"][..], ""),
@@ -242,7 +242,7 @@ fn tied_renamed_unused_and_moved_tensors_are_no_fault() {
 }
 
 #[test]
-fn an_index_is_not_replaced_by_the_shards_of_another_series() {
+fn index_with_missing_shards_is_not_satisfied_by_another_shard_series() {
     let index = json!({"weight_map": {"a": "model-00001-of-00004.safetensors"}}).to_string();
     let (index, old) = (
         ("model.safetensors.index.json", index.as_bytes()),
@@ -254,7 +254,7 @@ fn an_index_is_not_replaced_by_the_shards_of_another_series() {
 }
 
 #[test]
-fn only_pointers_that_a_loader_opens_are_a_fault() {
+fn lfs_pointer_is_reported_only_if_a_loader_would_open_it() {
     let pointer = format!(
         "version https://git-lfs.github.com/spec/v1\noid sha256:{:064}\nsize 5\n",
         0
@@ -279,7 +279,7 @@ fn only_pointers_that_a_loader_opens_are_a_fault() {
 }
 
 #[test]
-fn a_pipeline_may_leave_a_text_encoder_and_its_tokenizer_to_its_caller() {
+fn pipeline_may_omit_a_text_encoder_only_together_with_its_tokenizer() {
     let class = json!(["transformers", "T"]);
     let pipeline =
         json!({"unet": class, "text_encoder_4": class, "tokenizer_4": class, "safety_checker": class})
@@ -420,7 +420,7 @@ fn conversions_may_keep_the_index_of_their_original() {
 }
 
 #[test]
-fn a_web_page_is_no_file_of_weights() {
+fn html_page_saved_as_a_weights_file_is_reported() {
     let dir = folder(&["config.json"]);
     fs::write(
         dir.path().join("m.gguf"),
@@ -433,7 +433,7 @@ fn a_web_page_is_no_file_of_weights() {
 }
 
 #[test]
-fn data_leftovers_and_unknown_formats_are_no_gaps_but_blank_shards_and_modules_are() {
+fn data_files_and_unknown_formats_pass_but_blank_shards_and_missing_modules_fail() {
     let config = ("config.json", json!({"architectures": ["M"]}).to_string());
     let index = (
         "m.safetensors.index.json",
@@ -484,7 +484,7 @@ fn data_leftovers_and_unknown_formats_are_no_gaps_but_blank_shards_and_modules_a
     }
 }
 
-/// Weights have 100 bytes, and everything else one.
+/// Runs `lost_in_update` on two lists of paths. JSON files and projectors have 1 byte, and all other files 100.
 fn lost(old: &str, new: &str) -> String {
     let size = |path: &str| {
         if path.contains("json") || path.contains("mmproj") {
@@ -498,7 +498,7 @@ fn lost(old: &str, new: &str) -> String {
 }
 
 #[test]
-fn an_update_is_compared_with_the_version_before_it() {
+fn update_that_loses_loadable_weights_or_their_index_is_reported() {
     let (shard, variant) = ("model-00001-of-00001.safetensors", "only a variant");
     for (old, new, says) in [
         ("model.safetensors", "model.fp16.safetensors", variant),
@@ -571,7 +571,7 @@ fn an_update_is_compared_with_the_version_before_it() {
 }
 
 #[test]
-fn weights_that_a_trainer_has_not_gathered_are_missing() {
+fn weights_that_a_trainer_has_not_gathered_are_reported_as_incomplete() {
     for (name, shape, other_shape, is_whole) in [
         ("model.embed_tokens.weight", "[0]", "[4]", false),
         ("model.embed_tokens.weight", "[4]", "[2, 2]", false),

@@ -78,7 +78,7 @@ fn patterns_match_like_fnmatch() {
 }
 
 #[test]
-fn everything_dropped_is_named() {
+fn skipped_files_and_dropped_permissions_are_named_in_warnings() {
     let dir = folder(&[
         ".git/config",
         "sub/.git",
@@ -130,7 +130,7 @@ fn a_hub_cache_is_read_through_its_links() {
 }
 
 #[test]
-fn default_chunk_sizes() {
+fn default_chunk_size_scales_with_the_model_from_1_mib_to_1_gib() {
     for (size_bytes, chunk) in [
         (0, 1 << 20),
         (256 << 20, 1 << 20),
@@ -150,7 +150,7 @@ fn default_chunk_sizes() {
 }
 
 #[test]
-fn a_lease_excludes_a_removal_and_stays_inside_the_store() {
+fn lease_is_refused_during_a_removal_and_for_paths_outside_the_store() {
     let root = folder(&[".mooncake/lock", "m/r1/bin/weights"]);
     let (leases, version) = (Leases::of(root.path()), Path::new("m/r1/bin"));
     let removal = leases.exclude(version).unwrap();

@@ -37,7 +37,7 @@ impl Repository {
         Some(repository)
     }
 
-    /// Only an index has content: one tensor for each shard, padded to the real size.
+    /// The content of a file. Only an index has any: one tensor for each shard, padded to the real size.
     fn read(&self, path: &str) -> Option<Vec<u8>> {
         let pattern = self.indexes.get(path)?;
         let shards = self.files.iter().filter(|(shard, _)| pattern.matches(shard));

@@ -11,7 +11,7 @@ fn with_weights(format: &str, paths: &str) -> Result<String, Error> {
 }
 
 #[test]
-fn one_format_of_weights_stays_with_every_other_file() {
+fn weights_option_keeps_one_format_and_all_other_files() {
     let exports = "config.json model.safetensors pytorch_model.bin pytorch_model.bin.index.json tf_model.h5 rust_model.ot \
         onnx/model.onnx onnx/model.onnx_data openvino/openvino_model.bin coreml/m.mlpackage/weight.bin";
     let quants =
@@ -101,7 +101,7 @@ fn duplicate_formats_and_unused_exclusions_are_reported() {
 }
 
 #[test]
-fn a_pull_takes_the_small_files_and_one_set() {
+fn pull_takes_the_small_files_and_one_set_of_weights() {
     let large = [
         "a-00001-of-00002.gguf",
         "a-00002-of-00002.gguf",
@@ -134,8 +134,8 @@ fn a_pull_takes_the_small_files_and_one_set() {
 }
 
 #[test]
-fn a_file_is_dropped_only_for_its_counterpart_or_as_training_state() {
-    // What starts with `-` is dropped.
+fn file_is_dropped_only_if_it_duplicates_a_kept_one_or_is_training_state() {
+    // A path that starts with `-` is expected to be dropped.
     for (format, layout) in [
         (
             "auto",
@@ -217,7 +217,7 @@ fn a_file_is_dropped_only_for_its_counterpart_or_as_training_state() {
 }
 
 #[test]
-fn an_index_groups_shards_of_any_name_and_a_tiny_file_stands_for_no_large_one() {
+fn index_groups_shards_of_any_name_and_tiny_weights_do_not_replace_large_ones() {
     let dir = folder(&["layers-0.safetensors", "pytorch_model.bin"]);
     let index = r#"{"weight_map": {"a": "layers-0.safetensors"}}"#;
     fs::write(dir.path().join("model.safetensors.index.json"), index).unwrap();
@@ -239,8 +239,8 @@ fn an_index_groups_shards_of_any_name_and_a_tiny_file_stands_for_no_large_one() 
 }
 
 #[test]
-fn a_part_of_a_commit_is_a_model_only_with_all_that_it_needs() {
-    // What starts with `-` is not there.
+fn subset_of_a_commit_is_a_model_only_if_it_has_all_required_files() {
+    // A path that starts with `-` is in the commit, but not in the subset.
     for (layout, is_model) in [
         ("config.json -model.safetensors", false),
         ("config.json tokenizer.model LICENSE", false),
@@ -303,7 +303,7 @@ fn a_part_of_a_commit_is_a_model_only_with_all_that_it_needs() {
 }
 
 #[test]
-fn small_files_can_be_the_model_and_large_ones_need_not_be() {
+fn small_adapter_counts_as_a_model_but_large_auxiliary_files_do_not() {
     let (small, large) = (14 << 20, 4 << 30);
     let lacks = |here: &[(&'static str, u64)], absent: &[(&'static str, u64)]| {
         let commit = [here, absent].concat();
@@ -333,7 +333,7 @@ fn small_files_can_be_the_model_and_large_ones_need_not_be() {
 }
 
 #[test]
-fn a_graph_stays_with_its_data_and_a_stub_with_its_training_state() {
+fn onnx_data_is_kept_and_so_is_training_state_next_to_stub_weights() {
     for format in ["auto", "onnx"] {
         assert_eq!(
             with_weights(format, "tts.onnx tts.bin").unwrap(),
