@@ -6,7 +6,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("cargo:rerun-if-changed={file}");
     }
     let with_services = std::env::var_os("CARGO_FEATURE_NET").is_some();
-    // These three are also part of a node's catalog file.
+    // These three messages also need serde, because they are part of a node's JSON catalog file.
     let json = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
     tonic_prost_build::configure()
         .message_attribute(".mooncake.session.v1.Repository", json)

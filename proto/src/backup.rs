@@ -1,82 +1,82 @@
-//! The file of a backup: what `mooncakectl cluster snapshot save` writes and `mooncake_master restore` reads.
+//! The backup file format, which `mooncakectl cluster snapshot save` writes and `mooncake_master restore` reads.
 //!
 //! ```text
 //! magic "MCBACKUP" | version u32 | info bytes u32 | meta bytes u32 | state bytes u64 | info | meta | state |
 //! SHA-256 of all before
 //! ```
 //!
-//! All integers little endian. `info` is JSON for people and tools; `meta` and `state` are the Raft store's and the
-//! state machine's own encodings, which nothing here looks into. The digest is the one check of the whole file, on
-//! arrival and at restore: a file that was cut off or altered in any bit is refused.
+//! All integers are little-endian. `info` is JSON for people and tools. `meta` and `state` are the encodings of the
+//! Raft store and the state machine, which this module treats as opaque. The final digest is the only check of the
+//! whole file. It is verified after a download and before a restore, so a truncated or altered file is refused.
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::io::{self, BufWriter, Read, Write};
 
 const MAGIC: [u8; 8] = *b"MCBACKUP";
-/// Frozen: the only version so far.
+/// The format version, and the only one so far. Its layout must never change.
 const VERSION: u32 = 1;
-/// Bytes before `info`.
+/// The size of the fixed header that precedes `info`.
 const HEADER_BYTES: usize = 28;
 const DIGEST_BYTES: usize = 32;
-/// Both are a few hundred bytes per master.
+/// The size limit of `info`, and also of `meta`. Each normally takes a few hundred bytes per master.
 const MAX_INFO_BYTES: u32 = 1 << 20;
-/// The largest state that is read: the limit of the masters' own snapshots.
+/// The largest state that is read. It equals the limit of the masters' own snapshots.
 pub(crate) const MAX_STATE_BYTES: u64 = 8 << 30;
 /// The size of the buffers for reading and writing.
 const READ_BYTES: usize = 256 << 10;
 
-/// What a backup says of itself. New fields take a default: older files lack them.
+/// The description that is stored in a backup. A new field needs a default, because older files lack it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupInfo {
-    /// The cluster it is of.
+    /// The id of the cluster that was backed up.
     pub cluster_id: String,
-    /// When it was taken, RFC 3339.
+    /// When the backup was taken, in RFC 3339 format.
     pub taken_at: String,
-    /// The master that wrote it.
+    /// The id of the master that wrote the backup.
     pub taken_by: u64,
-    /// The program that wrote it.
+    /// The program that wrote the backup.
     pub software: String,
-    /// Raft term of the last entry in it.
+    /// The Raft term of the last log entry in the backup.
     pub term: u64,
-    /// Log index of the last entry in it: every write acknowledged up to there is included.
+    /// The index of the last log entry in the backup. Every write that was acknowledged up to that entry is included.
     pub index: u64,
-    /// The gate for commands and encodings: a program has to support it to read the state.
+    /// The cluster version, which determines the commands and encodings. A program must support it to read the state.
     pub cluster_version: u32,
-    /// Before a restore raises it.
+    /// The recovery epoch at the time of the backup. A restore raises it.
     pub recovery_epoch: u64,
     /// The masters at that time, as `id=rpc/http`.
     pub members: Vec<String>,
-    /// Jobs in it.
+    /// The number of jobs in the backup.
     pub jobs: u64,
-    /// Of which have not ended.
+    /// The number of those jobs that have not ended.
     pub live_jobs: u64,
-    /// Nodes in it.
+    /// The number of nodes in the backup.
     pub nodes: u64,
-    /// Model versions in it.
+    /// The number of model versions in the backup.
     pub models: u64,
 }
 
-/// Why a file is no good backup.
+/// Why a file is not a usable backup.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     /// Reading failed.
     #[error("it cannot be read: {0}")]
     Io(#[from] io::Error),
-    /// It is something else.
+    /// The file is not a backup.
     #[error("it is no backup of Mooncake distribution: {0}")]
     Foreign(String),
-    /// It is cut off or altered.
+    /// The file is truncated or altered.
     #[error("it is damaged: {0}. Take another one")]
     Damaged(String),
-    /// By a newer program.
+    /// The file has this unknown format version, so a newer program wrote it.
     #[error(
         "its format version is {0}, this program knows {VERSION}. Use the program that wrote it, or a newer one"
     )]
     Newer(u32),
 }
 
-/// The bytes before the state.
+/// Encodes everything that precedes the state in a backup: the header, `info` and `meta`.
 pub fn head(info: &BackupInfo, meta: &[u8], state_bytes: u64) -> Vec<u8> {
     let info = serde_json::to_vec(info).expect("plain data always encodes");
     let mut out = Vec::with_capacity(HEADER_BYTES + info.len() + meta.len());
@@ -90,7 +90,7 @@ pub fn head(info: &BackupInfo, meta: &[u8], state_bytes: u64) -> Vec<u8> {
     out
 }
 
-/// Writes a whole backup. `state` writes as many bytes as the `head` announces.
+/// Writes a whole backup. `state` must write exactly as many bytes as `head` declares.
 pub fn write(
     to: impl Write,
     head: &[u8],
@@ -122,14 +122,14 @@ pub fn size_bytes(head: &[u8], state_bytes: u64) -> u64 {
     head.len() as u64 + state_bytes + DIGEST_BYTES as u64
 }
 
-/// A whole backup.
+/// A backup that has been verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Backup {
-    /// What it says of itself.
+    /// The backup's description.
     pub info: BackupInfo,
-    /// The Raft store's part.
+    /// The Raft store's metadata.
     pub meta: Vec<u8>,
-    /// Where the state machine's part is in the file.
+    /// The byte range of the state machine's data in the file.
     pub state: std::ops::Range<u64>,
 }
 
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read() {
+    fn written_backup_verifies_and_returns_its_contents() {
         let file = file();
         let backup = verify(&file[..]).unwrap();
         assert_eq!((backup.info, &backup.meta[..]), (info(), &b"meta"[..]));
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn every_damage_is_found() {
+    fn flipped_bits_truncation_trailing_bytes_and_foreign_files_are_rejected() {
         let good = file();
         for at in (0..HEADER_BYTES + 400).chain(good.len() - 40..good.len()) {
             let mut bad = good.clone();

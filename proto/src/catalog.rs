@@ -14,13 +14,13 @@ pub const MAIN: &str = "main";
 /// One published model version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version {
-    /// Its name.
+    /// The version's model id, revision, format and provider.
     pub model: ModelRef,
-    /// Its directory, relative to the root.
+    /// The version's directory, relative to the store root.
     pub path: PathBuf,
     /// False while the copy waits for repair.
     pub intact: bool,
-    /// The revision if that is a commit id, otherwise the first 40 hex digits of the sealed root.
+    /// The revision if that is a commit id, and otherwise the first 40 hex digits of the seal's root digest.
     pub commit: String,
     /// The pins whose `current` link points here.
     pub pins: Vec<String>,
@@ -28,9 +28,9 @@ pub struct Version {
     pub pulled_as: Vec<String>,
 }
 
-/// The digits of an id in git's SHA-1 object format.
+/// The number of hex digits of an id in git's SHA-1 object format.
 pub const SHA1_ID_DIGITS: usize = 40;
-/// The digits of an id in git's SHA-256 object format.
+/// The number of hex digits of an id in git's SHA-256 object format.
 pub const SHA256_ID_DIGITS: usize = 64;
 
 /// Whether `text` has the form of a git commit id.
@@ -40,7 +40,7 @@ pub fn is_commit(text: &str) -> bool {
 }
 
 impl Version {
-    /// Whether `main` may refer to it. Pulling a tag or an old commit must not change what `main` means.
+    /// Whether `main` may refer to this version. Pulling a tag or an old commit must not change what `main` means.
     pub fn can_be_main(&self) -> bool {
         !self.pins.is_empty() || self.pulled_as.is_empty() || self.pulled_as.iter().any(|name| name == MAIN)
     }

@@ -3,13 +3,13 @@
 
 use serde::{Serialize, de::DeserializeOwned};
 
-/// Why bytes were not what they should be.
+/// Why bytes could not be decoded.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum CodecError {
-    /// Nothing there.
+    /// The input is empty.
     #[error("no bytes where a version byte was expected")]
     Empty,
-    /// Written by a newer program (or not by this program at all).
+    /// The version byte is unknown, so a newer program or an unrelated one wrote the bytes.
     #[error(
         "encoding version {found} is not known here (the newest known is {known}); was this written by a newer version?"
     )]
@@ -19,14 +19,14 @@ pub enum CodecError {
         /// The newest version this build reads.
         known: u8,
     },
-    /// The right version, but not a valid value.
+    /// The version byte is right, but the rest is not a valid value.
     #[error("damaged encoding: {0}")]
     Damaged(String),
 }
 
-/// Encodes `value` behind `version`.
+/// Encodes `value`, preceded by the `version` byte.
 pub fn encode<T: Serialize>(version: u8, value: &T) -> Vec<u8> {
-    // Serialising plain data into memory has no failure of its own.
+    // Serializing plain data into memory cannot fail.
     postcard::to_extend(value, vec![version]).expect("plain data always encodes")
 }
 

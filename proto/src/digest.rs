@@ -9,12 +9,12 @@ use std::{fmt, str::FromStr};
 pub struct Digest([u8; 32]);
 
 impl Digest {
-    /// From its bytes.
+    /// Wraps the 32 bytes of a digest.
     pub const fn new(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
-    /// Its bytes.
+    /// The digest's bytes.
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -52,7 +52,7 @@ impl TryFrom<&[u8]> for Digest {
 
 impl FromStr for Digest {
     type Err = NotADigest;
-    /// 64 hex digits, either case.
+    /// Parses 64 hex digits in either letter case.
     fn from_str(text: &str) -> Result<Self, NotADigest> {
         let hex = text.as_bytes();
         if hex.len() != 64 {
@@ -67,18 +67,19 @@ impl FromStr for Digest {
     }
 }
 
-/// The algorithm of block digests and of the root. The numbers are frozen: they are in the Raft log.
+/// The hash algorithm of block digests and of the root digest. The variants' numbers must never change, because the
+/// Raft log stores them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Algorithm {
-    /// The default.
+    /// BLAKE3, the default.
     #[default]
     Blake3,
-    /// For FIPS sites.
+    /// SHA-256, for sites that must comply with FIPS.
     Sha256,
 }
 
 impl Algorithm {
-    /// Its name in JSON, flags and the root's domain.
+    /// The algorithm's name in JSON, in flags, and in the input of the root digest.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Blake3 => "blake3",
@@ -157,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn known_answers() {
+    fn digests_match_published_test_vectors() {
         // NIST FIPS 180-2 and the BLAKE3 reference test vectors (empty input).
         assert_eq!(
             Algorithm::Sha256.digest(b"abc").to_string(),
@@ -170,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn hex_round_trip() {
+    fn digest_round_trips_through_hex_and_invalid_hex_is_rejected() {
         let d = Digest::sha256(b"x");
         assert_eq!(d.to_string().to_uppercase().parse(), Ok(d));
         assert_eq!("zz".repeat(32).parse::<Digest>(), Err(NotADigest));

@@ -1,4 +1,4 @@
-//! The resolver of all programs: the system's, made to outlast a slow or dead name server.
+//! The DNS resolver of all programs. It wraps the system's resolver to tolerate a slow or dead name server.
 //!
 //! Every connection looks its name up again. A look-up runs on its own thread, is shared by concurrent callers, and
 //! finishes even if they give up. If it fails or is slow, callers get the name's last good addresses. They wait longer
@@ -19,21 +19,23 @@ const MAX_LOOKUPS: usize = 32;
 const MAX_NAMES: usize = 8192;
 /// How long a caller waits for a look-up if there is an earlier result to use instead.
 const PATIENCE: Duration = Duration::from_millis(50);
-/// The same for a name that nobody has asked for within [`IDLE_AFTER`]. The C library gives each name server 5 s.
+/// Replaces [`PATIENCE`] for a name that nobody has asked for within [`IDLE_AFTER`]. It exceeds the 5 s that the C
+/// library gives each name server.
 const IDLE_PATIENCE: Duration = Duration::from_secs(6);
 const IDLE_AFTER: Duration = Duration::from_secs(300);
 /// How long addresses stay in use while their name does not resolve.
 const KEEP_ADDRESSES: Duration = Duration::from_secs(7 * 86_400);
-/// How long a failure stands in for a slow look-up, so that one bad name does not delay every attempt at the others.
+/// How long a failed look-up's error is returned instead of waiting for a slow new look-up. This keeps one bad name
+/// from delaying every attempt to reach the others.
 const KEEP_FAILURE: Duration = Duration::from_secs(15);
 /// [`prefetch`] renews addresses that are older than this.
 const PREFETCH_AFTER: Duration = Duration::from_secs(60);
 
-/// One per process, like the C library's resolver below it.
+/// The process's only resolver, shared like the C library's resolver that it calls.
 static SYSTEM: LazyLock<Arc<Resolver>> =
     LazyLock::new(|| Resolver::new(|host| (host, 0).to_socket_addrs().map(Vec::from_iter)));
 
-/// The addresses of `HOST` or `HOST:PORT`, in the system's order. There is at least one. Without a port, theirs is 0.
+/// Resolves `HOST` or `HOST:PORT` to at least one address, in the system's order. The port defaults to 0.
 pub async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
     let (host, port) = split(address);
     let mut found = match literal(host) {
@@ -61,7 +63,8 @@ pub fn prefetch(address: &str) {
     }
 }
 
-/// Connects to the first address of `HOST:PORT` that accepts. `timeout` starts after the look-up, and they share it.
+/// Connects to the first address of `HOST:PORT` that accepts. `timeout` starts after the look-up, and is divided among
+/// the addresses.
 pub async fn connect(address: &str, timeout: Duration) -> io::Result<TcpStream> {
     let addresses = resolve(address).await?;
     let deadline = Instant::now() + timeout;
@@ -77,7 +80,7 @@ pub async fn connect(address: &str, timeout: Duration) -> io::Result<TcpStream> 
     result
 }
 
-/// The host, without the brackets of an IPv6 address, and the port or 0.
+/// Splits an address into its host, without the brackets of an IPv6 address, and its port, which defaults to 0.
 pub fn split(address: &str) -> (&str, u16) {
     let parts = address
         .rsplit_once(':')
@@ -94,7 +97,7 @@ fn literal(host: &str) -> Option<SocketAddr> {
 type Lookup = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 
 struct Resolver {
-    /// Blocking.
+    /// The blocking function that looks a name up.
     lookup: Box<Lookup>,
     table: Mutex<Table>,
 }
@@ -178,7 +181,8 @@ impl Resolver {
         }
     }
 
-    /// Starts a look-up unless one is running. Returns its channel and, if there is an earlier result, until when to wait.
+    /// Starts a look-up unless one is running. Returns a channel that closes when it ends and, if an earlier result can
+    /// be used instead, a deadline for waiting.
     fn start(self: &Arc<Self>, host: &str) -> (watch::Receiver<()>, Option<Instant>) {
         let (table, now) = (&mut *self.table(), Instant::now());
         if table.names.len() >= MAX_NAMES && !table.names.contains_key(host) {
@@ -205,7 +209,7 @@ impl Resolver {
         });
         let waiting = (ended.subscribe(), has_result.then_some(*began + *patience));
         if table.queue.back().is_some_and(|last| last == host) && table.threads < MAX_LOOKUPS {
-            // Not a runtime's thread: a look-up that hangs would delay the runtime's shutdown.
+            // Use a plain thread, because a hung look-up on a Tokio thread would delay the runtime's shutdown.
             let (resolver, thread) = (self.clone(), std::thread::Builder::new().name("dns".into()));
             match thread.spawn(move || resolver.work()) {
                 Ok(_) => table.threads += 1,
@@ -256,7 +260,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn last_good_addresses_stand_in_for_a_hung_or_failed_lookup() {
+    async fn last_good_addresses_are_used_when_a_lookup_hangs_or_fails() {
         let (resolver, responses) = scripted();
         let address = async || resolver.resolve("a").await.unwrap()[0].to_string();
         assert!(
@@ -272,7 +276,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn idle_name_waits_for_a_slow_lookup() {
+    async fn idle_name_waits_for_a_slow_lookup_instead_of_using_old_addresses() {
         let (resolver, responses) = scripted();
         respond(&resolver, &responses, Some(1)).await;
         resolver.table().names.get_mut("a").unwrap().used -= IDLE_AFTER + PATIENCE;
@@ -285,7 +289,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn recent_failure_is_repeated_until_the_name_resolves() {
+    async fn recent_lookup_error_is_returned_until_the_name_resolves() {
         let (resolver, responses) = scripted();
         respond(&resolver, &responses, None).await;
         let error = resolver.resolve("a").await.unwrap_err();
@@ -295,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn threads_and_names_are_bounded() {
+    fn lookup_threads_and_cached_names_are_bounded() {
         let (resolver, _responses) = scripted();
         (0..MAX_NAMES + 10).for_each(|n| drop(resolver.start(&n.to_string())));
         let table = resolver.table();
@@ -304,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn literals_need_no_lookup() {
+    fn ip_literals_resolve_without_a_lookup() {
         for (text, expected) in [
             ("10.0.0.1:80", "10.0.0.1:80"),
             ("[::1]:80", "[::1]:80"),

@@ -18,7 +18,7 @@ macro_rules! codes {
                 }
             }
 
-            /// `None` for a name that this release makes no decision on.
+            /// The code with this name, or `None` if this release does not know the name.
             pub fn parse(name: &str) -> Option<Self> {
                 match name {
                     $($name => Some(Self::$variant),)*

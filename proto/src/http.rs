@@ -83,8 +83,8 @@ pub struct Limits {
     pub connections: usize,
     /// The timeout for a request's head, and so for an idle connection.
     pub head: Duration,
-    /// How long writes to a client may be blocked in total. Reading faster than [`LEAST_BYTES_PER_S`] earns that time
-    /// back.
+    /// How long writes to a client may be blocked in total. A client that reads faster than [`LEAST_BYTES_PER_S`] earns
+    /// that time back.
     pub write: Duration,
     /// The maximum number of concurrent requests on one HTTP/2 connection. `None` serves only HTTP/1.1.
     pub http2_streams: Option<u32>,
@@ -155,7 +155,7 @@ pub async fn serve_with<S, B>(
                 serve_connection(stream, service, limits, open, ending).await
             };
             if let Err(error) = served.await {
-                // Callers often disconnect, so this is no warning.
+                // Callers often disconnect, so log this only at debug level.
                 tracing::debug!(%from, %error, "an HTTP connection ended");
             }
         });
@@ -204,7 +204,8 @@ where
             builder
                 .http2()
                 .max_concurrent_streams(streams)
-                // A load balancer cancels all the requests that it has sent to a stalled process.
+                // Allow many resets, because a load balancer cancels all the requests that it has sent to a stalled
+                // process.
                 .max_pending_accept_reset_streams(streams as usize)
                 .max_header_list_size(MAX_HEAD_BYTES as u32)
                 .initial_connection_window_size(MAX_HEAD_BYTES as u32);
@@ -304,7 +305,7 @@ impl TimedStream {
         })
     }
 
-    /// TLS buffers writes, so a flush can wait for the client too.
+    /// Applies the write timeout to a flush. TLS buffers writes, so a flush can also wait for the client.
     fn flushed(&mut self, cx: &mut Context<'_>, step: Poll<io::Result<()>>) -> Poll<io::Result<()>> {
         if !self.stream.is_tls() {
             return step;

@@ -1,4 +1,4 @@
-//! Names: nodes, jobs, model versions.
+//! The identifiers of nodes, jobs and model versions.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -17,7 +17,7 @@ pub const MAX_MODEL_COMPONENT_BYTES: usize = 256;
 pub struct NodeId(pub String);
 
 impl NodeId {
-    /// The one of `known` whose host is `host`, or why there is none.
+    /// Finds the id in `known` whose host is `host`. Fails if there is none, or more than one.
     pub fn with_host<'a>(host: &str, known: impl IntoIterator<Item = &'a Self>) -> Result<Self, String> {
         let has_host = |id: &&Self| {
             id.0.rsplit_once(':')
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn job_ids() {
+    fn job_id_with_invalid_characters_or_length_is_rejected() {
         assert!(JobId::parse(JobId::generate().as_str()).is_ok());
         for bad in ["", "a/b", "a b", "ä", &"x".repeat(129)] {
             assert!(JobId::parse(bad).is_err(), "{bad:?} must be refused");

@@ -14,7 +14,7 @@ const MAX_VALUES: usize = 6;
 /// Where a node is. An empty name means that the node lacks the label.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Location {
-    /// The label `zone`, or else Kubernetes' own.
+    /// The value of the label `zone`, or else of `topology.kubernetes.io/zone`.
     pub zone: String,
     /// The label `rack`. Racks of different zones may have the same name.
     pub rack: String,
@@ -23,11 +23,11 @@ pub struct Location {
 /// How far two nodes are apart, nearest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Distance {
-    /// In one zone, and not known to be in different racks.
+    /// The nodes are in one zone, and not known to be in different racks.
     Rack,
-    /// In different racks of one zone.
+    /// The nodes are in different racks of one zone.
     Zone,
-    /// In different zones. The nodes without a zone form one of their own.
+    /// The nodes are in different zones. All nodes without a zone count as one zone.
     Elsewhere,
 }
 
@@ -41,7 +41,7 @@ impl Distance {
 }
 
 impl Location {
-    /// From its fields.
+    /// Creates a location from its zone and rack names.
     pub fn new(zone: impl Into<String>, rack: impl Into<String>) -> Self {
         Self {
             zone: zone.into(),
@@ -70,7 +70,7 @@ impl Location {
             .collect()
     }
 
-    /// The same in both directions.
+    /// The distance to `other`. It is symmetric.
     pub fn distance(&self, other: &Self) -> Distance {
         if self.zone != other.zone {
             Distance::Elsewhere
@@ -87,13 +87,13 @@ pub fn matches(selector: &Labels, labels: &Labels) -> bool {
     selector.iter().all(|(key, value)| labels.get(key) == Some(value))
 }
 
-/// See [`CORDONED`].
+/// Whether the labels set [`CORDONED`] to `true`.
 pub fn is_cordoned(labels: &Labels) -> bool {
     labels.get(CORDONED).is_some_and(|value| value == "true")
 }
 
-/// The best `count` of `ranked`, which has each node's tier and labels, and is sorted by tier first. Within a tier, nodes
-/// come first whose zone has the fewest chosen nodes, and then those whose rack has.
+/// Chooses the best `count` nodes of `ranked`, whose items are (tier, labels, node) and are sorted by tier. Within a
+/// tier, it prefers the zone with the fewest chosen nodes, and then the rack with the fewest.
 pub fn spread<K: PartialEq, T>(ranked: Vec<(K, &Labels, T)>, count: usize) -> Vec<T> {
     let (mut zones, mut racks) = (BTreeMap::<_, usize>::new(), BTreeMap::<_, usize>::new());
     let (mut chosen, mut rest) = (Vec::new(), ranked.into_iter().enumerate().peekable());
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tier_is_spread_over_zones_and_then_racks() {
+    fn nodes_of_one_tier_are_spread_over_zones_and_then_racks() {
         let places = [
             (0, "a", "1"),
             (1, "a", "1"),
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn the_selectors_keys_come_first_and_long_lists_are_cut() {
+    fn label_advice_lists_the_selectors_keys_first_and_truncates_long_lists() {
         let node = |n: usize| Labels::from([("host".into(), n.to_string()), ("pool".into(), "a".into())]);
         let (nodes, selector) = (
             Vec::from_iter((0..8).map(node)),

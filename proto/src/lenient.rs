@@ -1,7 +1,7 @@
 //! A deserializer that accepts JSON as other languages write it: `null` for an unset field, and `1000.0` for an integer.
 //!
-//! It streams, so errors keep their positions and memory follows the result. Only the fields of structs are skipped: a `null`
-//! in a list or among labels reaches its type, which refuses it or gives it a meaning.
+//! It streams, so errors keep their positions, and memory use is proportional to the result. Only a `null` in a struct
+//! field is skipped. A `null` in a list or a map reaches its type, which refuses it or gives it a meaning.
 
 use crate::text::cut;
 use serde::{
@@ -11,7 +11,7 @@ use serde::{
 use serde_json::value::RawValue;
 use std::{borrow::Cow, fmt};
 
-/// From here on, a float no longer tells neighboring integers apart.
+/// From this magnitude on, an `f64` cannot distinguish neighboring integers.
 const MAX_EXACT_FLOAT: f64 = (1u64 << f64::MANTISSA_DIGITS) as f64;
 
 /// Wraps a deserializer, and in turn each visitor, seed and accessor that passes through it.
@@ -23,13 +23,13 @@ pub struct Lenient<'de, T> {
 #[derive(Clone, Copy)]
 struct Scope<'de> {
     body: &'de [u8],
-    /// The field whose `null` is kept.
+    /// The name of a field whose `null` is passed on instead of skipped.
     nullable: Option<&'de str>,
     is_struct: bool,
 }
 
 impl<'de, D> Lenient<'de, D> {
-    /// `inner` must read `body`.
+    /// Wraps `inner`, which must read from `body`. A `null` is kept only in the field named `nullable`.
     pub fn new(inner: D, body: &'de [u8], nullable: Option<&'de str>) -> Self {
         Scope {
             body,
@@ -45,7 +45,8 @@ impl<'de> Scope<'de> {
         Lenient { inner, scope: self }
     }
 
-    /// Looks ahead, because a visitor that has seen a key insists on its value. `key` is a part of the body.
+    /// Whether the value after `key`, which must be a slice of the body, is `null`. This has to look ahead, because a
+    /// visitor that has seen a key requires its value.
     fn has_null(self, key: &str) -> bool {
         let end = key.as_ptr().addr() - self.body.as_ptr().addr() + key.len();
         let value = self.body[end..].trim_ascii_start().strip_prefix(b":");

@@ -1,6 +1,6 @@
-//! The contracts of Mooncake distribution: what processes say to each other and to callers.
+//! The formats and protocols of Mooncake distribution, which its processes use with each other and with callers.
 //!
-//! - [`backup`]: the file of a backup of the masters.
+//! - [`backup`]: the file format of a backup of the masters.
 //! - [`manifest`]: one model version: its JSON form, its validation, its canonical encoding, and the
 //!   arithmetic of chunks and blocks.
 //! - [`api`]: the HTTP JSON types, error documents included.
@@ -8,7 +8,7 @@
 //! - [`hello`] (feature `net`): the handshake that opens every connection between processes.
 //! - [`http`] (feature `net`): the accept loop of the HTTP ports.
 //! - [`text`]: shortening and escaping a caller's input, and formatting errors.
-//! - [`mesh`]: who copies from whom.
+//! - [`mesh`]: which nodes replicate from which.
 //! - [`pb`]: the protobuf messages and, with feature `net`, the gRPC services.
 //!
 //! Nothing here does I/O, except for the modules of the feature `net`.
@@ -40,12 +40,12 @@ pub mod time;
 
 /// The protocol version that this build speaks; it also speaks [`PROTOCOL_VERSION_MIN`].
 pub const PROTOCOL_VERSION: u32 = 2;
-/// The protocol version of 0.6.0. Earlier releases name the same one, and [`hello`] refuses them by their release.
+/// The protocol version of 0.6.0. Earlier releases offer the same version, so [`hello`] refuses them by release name.
 pub const PROTOCOL_VERSION_MIN: u32 = 1;
 /// The cluster id used where none is configured (Mooncake's own default).
 pub const DEFAULT_CLUSTER_ID: &str = "mooncake_cluster";
-/// Downloads that a node has at work at once: a client lets more wait in line, and masters order no more. One keeps a
-/// disk or a link busy; each more only holds buffers.
+/// The maximum number of concurrent downloads per node. A node queues further ones, and the masters assign no more. One
+/// download can saturate a disk or a link, so each additional one only occupies buffers.
 pub const MAX_ACQUISITIONS: usize = 8;
 /// How long a request to a source may receive nothing before it times out.
 pub const SOURCE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
@@ -56,20 +56,20 @@ pub const MAX_SESSION_FRAME_BYTES: usize = 1 << 20;
 /// Largest command in the Raft log, in bytes. Larger manifests go in as parts.
 pub const MAX_COMMAND_BYTES: usize = 512 << 10;
 
-/// The names of transports: in orders, reports, answers, metrics and logs.
+/// The names of the transports, as used in task assignments, reports, responses, metrics and logs.
 pub mod transport {
     /// TCP.
     pub const TCP: &str = "tcp";
     /// One-sided reads of an RDMA device.
     pub const RDMA: &str = "rdma";
 }
-/// Most requests from the leader that a node handles concurrently.
+/// The maximum number of requests from the leader that a node handles concurrently.
 pub const MAX_NODE_REQUESTS: usize = 128;
-/// Most pull-through requests that a node has open with the leader.
+/// The maximum number of pull-through requests that a node has open with the leader.
 pub const MAX_PULLS: usize = 32;
 /// Longest time that a node spends on one listing.
 pub const LISTING_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1800);
 /// Failure code: a copy that was staged is damaged or absent.
 pub const COPY_LOST: &str = failure::Code::CopyLost.name();
-/// The versions that a node offers its peers as the base of deltas.
+/// The maximum number of versions that a node offers its peers as bases for deltas.
 pub const MAX_BASES: usize = 4;

@@ -10,12 +10,13 @@ use std::fmt;
 /// In a `source-version:` checksum, precedes the modification time in seconds of an object that has no strong ETag.
 pub const MODIFIED: &str = "modified-";
 
-/// The facts that a file's `source-version:` checksum lacks. A manifest has them as the file's `artifact_key`.
+/// The listed properties of a file that its `source-version:` checksum lacks. A manifest stores them in the file's
+/// `artifact_key`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Listed {
     /// The modification time since the Unix epoch, or 0 if the source has none.
     pub time_ms: i64,
-    /// False if the source promises that its ETags show every change.
+    /// Whether a different time means that the file has changed. False if the source's ETags reflect every change.
     pub time_counts: bool,
     /// The ETag, if it is weak.
     pub weak_etag: Option<String>,
@@ -31,7 +32,7 @@ impl Listed {
         Self::parse(&file.artifact_key)
     }
 
-    /// The reverse of its `Display`.
+    /// Parses the text that `Display` writes.
     pub fn parse(key: &str) -> Option<Self> {
         let counted = key.strip_prefix(Self::COUNTED);
         let mut words = counted.or(key.strip_prefix(Self::UNCOUNTED))?.splitn(2, ' ');
@@ -60,14 +61,14 @@ impl fmt::Display for Listed {
     }
 }
 
-/// Whether both files have a recorded time, and the later listing shows a change by it.
+/// Whether both files have a recorded modification time, and the times show that the file has changed.
 pub fn is_modified(earlier: &ManifestFile, later: &ManifestFile) -> bool {
     Listed::of(earlier)
         .zip(Listed::of(later))
         .is_some_and(|(earlier, later)| later.is_modified_since(&earlier))
 }
 
-/// Whether the manifests differ at most in [`Listed`] facts, and no time shows a change.
+/// Whether the manifests differ at most in their [`Listed`] properties, and no modification time shows a change.
 pub fn is_same_version(earlier: &Manifest, later: &Manifest) -> bool {
     let without_facts = |mut manifest: Manifest| {
         for file in &mut manifest.files {
@@ -92,7 +93,8 @@ pub fn can_share(file: &ManifestFile, source: &str) -> bool {
     file.checksum.is_digest() || is_listed_object(file, source)
 }
 
-/// Whether the host is an object store of AWS, Google or Azure itself. Their domains also have the customers' own servers.
+/// Whether the host is an object store of AWS, Google or Azure itself. The domain alone does not show that, because
+/// customers' own servers are under the same domains.
 pub fn is_cloud_endpoint(host: &str) -> bool {
     const S3: [&str; 4] = ["s3", "s3-fips", "s3-accelerate", "s3-accesspoint"];
     const DOMAINS: [&str; 5] = [
@@ -117,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn facts_keep_the_spelling_of_0_6_0() {
+    fn listed_properties_round_trip_in_the_format_of_0_6_0() {
         for key in ["listed-time:17", "pinned-time:0", "pinned-time:17 W/\"a b\""] {
             assert_eq!(Listed::parse(key).unwrap().to_string(), key);
         }
@@ -125,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_clouds_own_stores_are_cloud_endpoints() {
+    fn only_object_stores_of_the_cloud_providers_are_cloud_endpoints() {
         for host in [
             "s3.amazonaws.com",
             "b.s3.eu-west-1.amazonaws.com",

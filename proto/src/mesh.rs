@@ -1,5 +1,5 @@
-//! The graph along which one model version spreads. Pure. The leader tells each node its neighbors, and the swarm's
-//! simulator runs on the same graph.
+//! The graph of peers along which one model version spreads. This module does no I/O. The leader tells each node its
+//! neighbors, and the swarm's simulator runs on the same graph.
 //!
 //! Up to [`EVERYBODY`] members form a full mesh. A larger graph has three levels:
 //! - **A rack's** members are placed on [`NEAR_RINGS`] rings, each ordered by another hash of their ids. Members that are
@@ -7,9 +7,10 @@
 //!   construction of random expander networks*, INFOCOM 2003), so it has short paths and no small cut.
 //! - **A zone's** racks are joined by rings of their gateways, and **the zones** by rings of theirs.
 //!
-//! The **gateways** of a rack or zone are its [`GATEWAYS`] receivers with the lowest hashes. They know each other, so that
-//! they can divide the imports, and they know its seeds. A seed is a gateway itself only beside at most [`SEED_ALONE`]
-//! receivers, so that the first copy of a block does not leave only to return.
+//! The **gateways** of a rack or zone are its [`GATEWAYS`] receivers with the lowest hashes. They are neighbors of each
+//! other, so that they can divide the fetching of blocks from outside, and of the group's seeds. A seed is itself a
+//! gateway only if its group has at most [`SEED_ALONE`] receivers. Otherwise the first copy of a block could leave the
+//! group, only to be fetched back.
 //!
 //! # Guaranteed
 //! - The graph is symmetric and connected, and a member has at most [`MAX_NEIGHBOURS`] neighbors.
@@ -22,25 +23,28 @@
 use crate::labels::Location;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The size of the largest full mesh. Its connections grow with the square. But on rings of so few members, some would
-/// have far fewer neighbors than others, and so a smaller share of the uplinks.
+/// The size of the largest full mesh, whose connections grow quadratically. Rings would be worse for so few members,
+/// because some would have far fewer neighbors than others, and so a smaller share of the uplinks.
 pub const EVERYBODY: usize = 64;
-/// Rings within a rack, for up to 24 neighbors. The simulator gains no speed beyond 16; the rest replace failed ones.
+/// The number of rings within a rack, which gives up to 24 neighbors. In the simulator, more than 16 neighbors gain no
+/// speed. The others are spares for failed ones.
 pub(crate) const NEAR_RINGS: usize = 12;
-/// Rings that join the racks of a zone.
+/// The number of rings that join the racks of a zone.
 pub(crate) const FAR_RINGS: usize = 6;
-/// Rings that join the zones.
+/// The number of rings that join the zones.
 const ZONE_RINGS: usize = 5;
-/// Gateways of each rack and zone. The imports need one link's rate, which leaves a margin for slow gateways.
+/// The number of gateways of each rack and zone. One link's rate is enough for the blocks that come from outside, so
+/// this leaves a margin for slow gateways.
 pub const GATEWAYS: usize = 8;
-/// The most receivers in a rack or zone whose seeds are gateways.
+/// The seeds of a rack or zone are gateways only if it has at most this many receivers.
 pub(crate) const SEED_ALONE: usize = 3;
-/// The most neighbors of a member.
+/// The maximum number of neighbors of a member.
 pub const MAX_NEIGHBOURS: usize = 2 * (NEAR_RINGS + FAR_RINGS + ZONE_RINGS) + 2 * (GATEWAYS - 1 + SEEDS);
-/// Seeds of one rack or zone that its gateways know. There are two while one takes over from another.
+/// The maximum number of seeds per rack or zone that its gateways connect to. There are two while one replaces another.
 pub const SEEDS: usize = 2;
 
-/// A node's number in hashes. FNV-1a, mixed: stable over versions and platforms, for all must agree on it.
+/// Hashes a node id with FNV-1a followed by [`mix`]. The result must be the same in every release and on every
+/// platform, because all processes must agree on it.
 pub fn hash_id(node_id: &str) -> u64 {
     mix(node_id.bytes().fold(0xcbf2_9ce4_8422_2325, |h, b| {
         (h ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3)
@@ -64,7 +68,7 @@ struct Member {
 /// A few rings with the same members, each in its own order.
 #[derive(Clone, Debug)]
 struct Rings<K> {
-    /// Gives each level other orders.
+    /// A hash salt, which gives each level of the graph different ring orders.
     salt: u64,
     rings: Vec<BTreeSet<(u64, K)>>,
 }
@@ -95,7 +99,7 @@ impl<K: Ord + Clone> Rings<K> {
         }
     }
 
-    /// Before and after `key` on each ring.
+    /// Adds the predecessor and the successor of `key` on each ring to `into`.
     fn neighbours(&self, key: &K, hash: u64, into: &mut BTreeSet<K>) {
         for (ring, members) in self.rings.iter().enumerate() {
             let at = (self.place(ring, hash), key.clone());
@@ -111,9 +115,9 @@ impl<K: Ord + Clone> Rings<K> {
 /// A rack or a zone.
 #[derive(Clone, Debug)]
 struct Group<K> {
-    /// A rack's members, or the gateways of a zone's racks.
+    /// The rings of a rack's members, or of the gateways of a zone's racks.
     rings: Rings<K>,
-    /// Sorted by hash, like `seeds`.
+    /// The members that are not seeds. Both sets are sorted by hash.
     receivers: BTreeSet<(u64, K)>,
     seeds: BTreeSet<(u64, K)>,
 }
@@ -180,7 +184,7 @@ impl<K: Ord + Clone> Group<K> {
     }
 }
 
-/// The graph of one model version. See the module.
+/// The peer graph of one model version. The module documentation describes its structure.
 #[derive(Clone, Debug)]
 pub struct Mesh<K> {
     members: BTreeMap<K, Member>,
@@ -211,7 +215,7 @@ impl<K: Ord + Clone> Mesh<K> {
         self.members.len()
     }
 
-    /// Whether there are none.
+    /// Whether the graph has no members.
     pub fn is_empty(&self) -> bool {
         self.members.is_empty()
     }

@@ -21,12 +21,13 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-/// The shortest abbreviation of a commit id.
+/// The minimum length of an abbreviated commit id.
 const MIN_PREFIX_DIGITS: usize = 7;
 const FINGERPRINT_DIGITS: usize = 12;
-/// The order of a version without a recorded request once it has moved between nodes. It is below that of every request.
+/// The order given to a version that has no recorded request, once it has moved between nodes. It is lower than the
+/// order of every request.
 pub const MOVED_ORDER: u64 = 1;
-/// Of several subsets, `wait` prints the one whose format comes first here.
+/// The formats in order of preference. If a commit has several subsets, `wait` prints the one with the earliest format.
 const PREFERRED_FORMATS: [&str; 3] = ["safetensors", "pytorch", "gguf"];
 
 /// The hub commit of a version. Its revision is that id or, for a subset that was listed on a hub, `COMMIT-FINGERPRINT`.
@@ -38,8 +39,8 @@ pub fn hub_commit(model: &ModelRef) -> Option<&str> {
     is_commit_of(model, commit).then_some(commit)
 }
 
-/// Whether `text`, which is the version's revision or its start, is a commit id. Outside the hub, 64 digits are a
-/// registry's digest.
+/// Whether `text`, which is the version's revision or its start, is a commit id. If the provider is not the hub, 64
+/// digits are a registry's digest instead.
 fn is_commit_of(model: &ModelRef, text: &str) -> bool {
     is_commit(text) && (text.len() == SHA1_ID_DIGITS || model.provider == HUB_PROVIDER)
 }
@@ -54,7 +55,8 @@ pub fn target(model: &ModelRef) -> String {
     hub_commit(model).map_or_else(|| model.to_string(), str::to_owned)
 }
 
-/// The id under which a sealed version is served alone: its revision if that is a commit id, otherwise derived.
+/// The id under which a sealed version is served on its own: its revision if that is a commit id, and otherwise the
+/// first 40 hex digits of its root digest.
 pub fn version_id(model: &ModelRef, root: &Digest) -> String {
     match is_commit_of(model, &model.revision) {
         true => model.revision.clone(),
@@ -85,7 +87,7 @@ pub fn label(model: &ModelRef, name: Option<&str>) -> String {
     }
 }
 
-/// The digest in the revision of a registry's artifact, or of a subset of one.
+/// The digest in the revision of an OCI artifact, or of a subset of one.
 pub fn artifact_digest(revision: &str) -> Option<&str> {
     let (digest, fingerprint) = revision.split_once('-').unzip();
     let is_digest = |text: &&str| text.len() == 64 && is_short_commit(text);
@@ -121,7 +123,7 @@ fn is_short_commit(text: &str) -> bool {
     text.len() >= MIN_PREFIX_DIGITS && text.bytes().all(|b| b.is_ascii_hexdigit() || b == b'-')
 }
 
-/// A branch or tag without the prefix that git allows.
+/// Removes the optional `refs/heads/` or `refs/tags/` prefix from a branch or tag.
 pub fn short_ref(name: &str) -> &str {
     let short = name
         .strip_prefix("refs/heads/")
@@ -136,7 +138,7 @@ pub fn abbreviates(text: &str, commit: &str) -> bool {
 }
 
 impl Repository {
-    /// Whether this is its id or a former one.
+    /// Whether `id` is the repository's current or former id, in any letter case.
     pub fn is_called(&self, id: &str) -> bool {
         let mut ids = self.former_ids.iter().chain([&self.id]);
         ids.any(|known| known.eq_ignore_ascii_case(id))
@@ -153,7 +155,8 @@ impl Repository {
         names.map(String::as_str).collect()
     }
 
-    /// Removes the branches and tags that mean this version, in such a way that [`keep_forgotten`] restores a node's own.
+    /// Removes the branches and tags that refer to this version. It also lowers the orders, so that [`keep_forgotten`]
+    /// restores the names that each node already has.
     pub fn withdraw_names(&mut self, model: &ModelRef) {
         let target = target(model);
         let means_it = |name: &&str| self.named(name, |_| true).is_some_and(|it| it.target == target);
@@ -164,21 +167,23 @@ impl Repository {
         }
     }
 
-    /// What a branch or tag refers to. A commit that `is_here` is available, even if its record does not say so yet.
+    /// The commit that a branch or tag refers to. A commit for which `is_here` returns true counts as available, even
+    /// if its record does not say so yet.
     pub fn named(&self, name: &str, is_here: impl Fn(&str) -> bool) -> Option<&Revision> {
         let requested = self.revisions.iter().filter(|revision| {
             revision.names.contains_key(name) && (revision.available || is_here(&revision.target))
         });
         let order = |revision: &&Revision| revision.names[name];
         let latest = requested.clone().max_by_key(order)?;
-        // A job that named no branch takes `main` from a pin only when that pin has gone.
+        // If the latest commit has `main` only because its job named no branch, a pinned commit keeps `main` instead.
         let yields = name == MAIN && latest.main_by_default;
         let pinned = requested.filter(|revision| yields && revision.pinned);
         pinned.max_by_key(order).or(Some(latest))
     }
 }
 
-/// Adds to a leader's names those that a node knew of its `models` and that the cluster has lost, as in a restore.
+/// Adds to the leader's names (`current`) those that a node knew for its `models` (`earlier`) and that the cluster has
+/// lost, as after a restore.
 pub fn keep_forgotten<'a>(
     current: &mut Vec<Repository>,
     earlier: &[Repository],
@@ -233,18 +238,19 @@ pub fn keep_forgotten<'a>(
 pub struct NodeCatalog {
     /// The store root as the node sees it.
     pub root: String,
-    /// `main` and pinned versions first, then the latest to arrive.
+    /// The published versions: `main` and pinned versions first, and then the most recently arrived.
     pub versions: Vec<Entry>,
-    /// As the leader last sent them.
+    /// The repositories' names, as the leader last sent them.
     #[serde(default)]
     pub repositories: Vec<Repository>,
-    /// For the pins whose engines may have to wait.
+    /// What the engines of each pin wait for before they reload, for the pins whose engines may have to wait.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reload_gates: Vec<crate::api::ReloadGate>,
     /// The pins that apply to this node and have no link yet, with the version that each waits for.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unlinked_pins: BTreeMap<String, ModelRef>,
-    /// Changes with the rest. Pass it as `since` to wait for a change. Absent in the file, and from older nodes.
+    /// A number that changes whenever the catalog does. Pass it as `since` to wait for a change. It is absent in the
+    /// catalog file, and in the responses of older nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
 }
@@ -252,22 +258,22 @@ pub struct NodeCatalog {
 /// One published model version.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Entry {
-    /// Its name and directory.
+    /// The version's name and directory.
     #[serde(flatten)]
     pub version: Version,
-    /// It has no weights, or its commit lacks some on this node.
+    /// Whether the version has no weights, or some of its commit's weights are missing on this node.
     #[serde(default)]
     pub lacks_weights: bool,
-    /// What its commit lacks on this node.
+    /// What the version's commit lacks on this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missing: Option<String>,
-    /// The directory that joins its files with those of its commit's other subsets, relative to the root.
+    /// The directory that combines the version's files with those of its commit's other subsets, relative to the root.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub commit_path: Option<std::path::PathBuf>,
-    /// Only that directory holds a whole model.
+    /// Whether the version needs the other subsets, so that only `commit_path` holds a whole model.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub needs_others: bool,
-    /// It has a commit's name from a caller's manifest, and the node also has that commit as the hub listed it.
+    /// Whether a caller's manifest gave the version the name of a commit that the node also has as the hub listed it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_displaced: bool,
 }
@@ -281,7 +287,7 @@ impl std::ops::Deref for Entry {
 }
 
 impl Entry {
-    /// From its fields.
+    /// Creates an entry whose other fields have their defaults.
     pub fn new(version: Version, lacks_weights: bool) -> Self {
         Self {
             version,
@@ -298,12 +304,12 @@ impl Entry {
         is_subset(&self.model)
     }
 
-    /// Whether pull-through brought it here, rather than someone's choice.
+    /// Whether the version is here only because of pull-through, and not because someone chose it.
     pub fn is_pulled(&self) -> bool {
         !self.pulled_as.is_empty() && self.pins.is_empty()
     }
 
-    /// Whether it is an early step of a pull, from which no engine can load the model.
+    /// Whether the version is a pulled subset without weights, so that no engine can load it yet.
     pub fn awaits_weights(&self) -> bool {
         self.is_pulled() && self.is_subset() && self.lacks_weights
     }
@@ -317,23 +323,24 @@ impl Entry {
 /// What a name resolves to on one node.
 #[derive(Clone, Debug)]
 pub struct Commit<'a> {
-    /// 40 or 64 hex digits.
+    /// The commit id, as 40 or 64 hex digits.
     pub id: &'a str,
     /// The versions that hold its files, the most useful first. Never empty.
     pub versions: Vec<&'a Entry>,
-    /// The node lacks what the name means in the cluster, or the name has no meaning there yet.
+    /// Whether this is a substitute: the node lacks the commit that the name refers to in the cluster, or the cluster
+    /// has no commit for the name yet.
     pub is_fallback: bool,
-    /// What the cluster knows about it.
+    /// The cluster's record of the commit.
     pub record: Option<&'a Revision>,
 }
 
 impl Commit<'_> {
-    /// Whether no file can be added under this id.
+    /// Whether one version holds the whole commit, so that no file can be added under this id.
     pub fn is_whole(&self) -> bool {
         self.versions.iter().any(|entry| entry.commit == self.id)
     }
 
-    /// Whether no engine could load it from what is here.
+    /// Whether every version of the commit on this node lacks weights, so that no engine can load it.
     pub fn lacks_weights(&self) -> bool {
         self.versions.iter().all(|entry| entry.lacks_weights)
     }
@@ -341,9 +348,9 @@ impl Commit<'_> {
 
 /// The versions and names of one repository on one node.
 pub struct Names<'a> {
-    /// What the cluster knows about it.
+    /// The cluster's record of the repository.
     pub repository: Option<&'a Repository>,
-    /// In the catalog's order, each with its [`target`].
+    /// The repository's versions in the catalog's order, each with its [`target`].
     versions: Vec<(&'a Entry, String)>,
     prefers_weights: bool,
 }
@@ -374,8 +381,9 @@ impl NodeCatalog {
         }
     }
 
-    /// Moves each `main` to the front, and tells pulled versions their names, for programs of earlier releases, which
-    /// read only `versions` and take the first match. It changes nothing that this type resolves.
+    /// Adapts `versions` for programs of earlier releases, which read only that field and take the first match. It
+    /// moves each `main` to the front, and adds each pulled version's names to its `pulled_as`. This does not change
+    /// what this type resolves.
     pub fn order_for_older_readers(&mut self) {
         let mut counts = BTreeMap::<_, usize>::new();
         for entry in &self.versions {
@@ -409,7 +417,8 @@ impl NodeCatalog {
         }
     }
 
-    /// The versions that have a name in the cluster, in place of which this node serves an earlier, whole one.
+    /// The versions that a branch or tag refers to but that lack weights, so that this node serves an earlier one
+    /// instead.
     pub fn passed_over(&self) -> Vec<ModelRef> {
         let parts = self
             .versions
@@ -442,7 +451,8 @@ impl NodeCatalog {
 
     /// The result of [`Self::locate`], followed by the other subsets of its commit if `text` means that commit.
     pub fn locate_all(&self, text: &str) -> Option<Vec<&Entry>> {
-        // A model of the same name may be a version that the pin holds back, or has rejected.
+        // Do not fall back to a model that has the pin's name: it may be a version that the pin holds back or has
+        // rejected.
         if self.unlinked_pins.contains_key(text) {
             return None;
         }
@@ -457,7 +467,8 @@ impl NodeCatalog {
 }
 
 impl<'a> Names<'a> {
-    /// Without the pulls that have no weights yet. A name whose commit has none here falls back to an earlier one.
+    /// Drops the pulled versions that have no weights yet. A name whose commit has no weights on this node then
+    /// resolves to an earlier commit.
     pub fn loadable(mut self) -> Self {
         self.prefers_weights = true;
         let whole = self.versions.iter().filter(|(entry, _)| !entry.lacks_weights);
@@ -467,7 +478,7 @@ impl<'a> Names<'a> {
         self
     }
 
-    /// Its versions on this node.
+    /// The repository's versions on this node.
     pub fn versions(&self) -> impl Iterator<Item = &'a Entry> {
         self.versions.iter().map(|(entry, _)| *entry)
     }
@@ -548,7 +559,7 @@ impl<'a> Names<'a> {
             is_fallback: false,
             record: self.record(target),
         };
-        // Formats of one revision are different commits.
+        // Different formats of one revision count as different commits, so take the most recently requested one.
         let exact = self
             .versions
             .iter()
@@ -570,7 +581,7 @@ impl<'a> Names<'a> {
         if let Some(first) = matches.next() {
             return matches.all(|other| other.id == first.id).then_some(first);
         }
-        // A revision of the caller's own, such as `COMMIT-text`, stands for the commit if nothing else does.
+        // A revision that the caller chose, such as `COMMIT-text`, matches the commit if no other version does.
         let mut variants = self.versions.iter().filter_map(|version| {
             let model = &version.0.version.model;
             let (id, _) = model.revision.split_once('-')?;
@@ -579,13 +590,13 @@ impl<'a> Names<'a> {
         variants.next().filter(|_| variants.next().is_none())
     }
 
-    /// The best version for a name whose commit the node lacks (`is_named`), or that the cluster has no record of.
+    /// The best substitute for a name whose commit the node lacks (`is_named`), or of which the cluster has no record.
     fn guess(&self, name: &str, is_named: bool) -> Option<Commit<'a>> {
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         enum Claim {
-            /// Someone staged it under another name. It can stand in for `main`.
+            /// The version was staged under another name, but can substitute for `main`.
             Other,
-            /// Only this node knows the names of what an earlier release stored.
+            /// Only this node knows that the version has the name, because an earlier release stored it.
             Local,
             Cluster,
         }
@@ -621,7 +632,7 @@ pub fn abbreviates_subset(text: &str, revision: &str) -> bool {
     })
 }
 
-/// One way to read a model's name: `[PROVIDER/|hf://]ID[@REVISION][ (FORMAT)]`, or with ` (PROVIDER, FORMAT)`.
+/// One way to parse a model's name: `[PROVIDER/|hf://]ID[@REVISION][ (FORMAT)]`, or with ` (PROVIDER, FORMAT)`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub struct Reading<'a> {
@@ -632,7 +643,8 @@ pub struct Reading<'a> {
 }
 
 impl<'a> Reading<'a> {
-    /// Every reading, the most literal first. Ids and revisions can contain any of the separators.
+    /// Every way to parse `text`, the most literal first. There can be several, because ids and revisions may contain
+    /// the separators.
     pub fn all(text: &'a str) -> Vec<Self> {
         let whole = Self {
             id: crate::source::hub_name(text).unwrap_or(text),
@@ -669,7 +681,7 @@ impl<'a> Reading<'a> {
                 readings.push(base);
             }
         }
-        // In a label the commit decides, because the name may have moved.
+        // In a label such as `org/name@v3 (82748cf)`, use the commit, because the branch or tag may have moved.
         if let Some((named, commit)) = label.filter(|(_, commit)| is_short_commit(commit)) {
             readings.extend(named.rmatch_indices('@').map(|(at, _)| Self {
                 id: &named[..at],

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use url::Url;
 use utoipa::ToSchema;
 
-/// Most bytes of all patterns and prefixes of one token.
+/// The maximum total size of all patterns and prefixes of one token.
 pub(crate) const MAX_SCOPE_BYTES: usize = 4096;
 /// In a node's error, precedes the names of the models that fill its disk.
 pub const LAST_COPIES: &str = ". Delete or move last copies, such as ";
@@ -26,12 +26,12 @@ pub struct Scope {
 }
 
 impl Scope {
-    /// From its fields, unchecked.
+    /// Creates a scope without validating it.
     pub fn new(models: Vec<String>, sources: Vec<String>) -> Self {
         Self { models, sources }
     }
 
-    /// The first invalid field, and what is wrong with it.
+    /// Validates the scope. The error names the first invalid field, and says what is wrong with it.
     pub fn check(&self) -> Result<(), (&'static str, String)> {
         let is_pattern = |text: &&String| {
             let start = text.trim_suffix('*');
@@ -81,7 +81,7 @@ impl Scope {
         }
     }
 
-    /// About the size of its encoding.
+    /// The approximate size of the encoded scope.
     pub fn size_bytes(&self) -> usize {
         let texts = self.models.iter().chain(&self.sources);
         texts.map(|text| text.len() + 2).sum()
@@ -103,10 +103,10 @@ impl Scope {
         self.source_test()(source)
     }
 
-    /// [`Scope::has_source`] for many sources.
+    /// Returns a function like [`Scope::has_source`] that parses the prefixes only once, for checking many sources.
     pub fn source_test(&self) -> impl Fn(&str) -> bool + use<> {
         let prefixes = self.sources.iter().filter_map(|text| Prefix::parse(text).ok());
-        // A tag's files are blobs of its repository.
+        // Drop a prefix's OCI tag, because the sources of a tag's files are blobs of its repository, which name no tag.
         let prefixes = Vec::from_iter(prefixes.map(Prefix::without_tag));
         move |text| {
             let source = Source::parse(text).ok().and_then(|source| Prefix::of(&source));
@@ -115,7 +115,8 @@ impl Scope {
     }
 }
 
-/// Whether one of [`Scope::models`] covers the id, or all that another pattern covers.
+/// Whether `pattern`, one of [`Scope::models`], matches `id`. If `id` is itself a pattern, this says whether `pattern`
+/// matches everything that it does.
 pub fn matches_model(pattern: &str, id: &str) -> bool {
     match pattern.strip_suffix('*') {
         Some(start) => id
@@ -156,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_model_matches_exactly_or_by_its_start() {
+    fn model_pattern_matches_an_exact_id_or_a_prefix() {
         let scope = scope("team-a/*|gpt2", "");
         for id in ["team-a/m", "Team-A/x/y", "GPT2"] {
             assert!(scope.has_model(id), "{id}");
@@ -167,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scope_covers_narrower_ones() {
+    fn scope_covers_only_scopes_with_the_same_or_narrower_patterns() {
         let own = scope("a/*|public/*|gpt2", "");
         for (other, expected) in [
             ("A/*|gpt2", true),

@@ -2,7 +2,7 @@
 
 use std::{borrow::Cow, error::Error};
 
-/// The most characters of a caller's input that a response, a warning or the log quotes.
+/// The maximum number of characters of a caller's input that a response, a warning or the log quotes.
 pub(crate) const MAX_ECHO_CHARS: usize = 200;
 
 /// Uninformative messages, omitted from error chains.
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_texts_are_cut_between_characters() {
+    fn long_text_is_truncated_at_a_character_boundary() {
         assert_eq!(cut("short"), "short");
         let just = "ü".repeat(MAX_ECHO_CHARS);
         assert_eq!(cut(&just), just);

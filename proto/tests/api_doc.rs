@@ -1,4 +1,4 @@
-//! Documents that list the API's codes match the code.
+//! Checks that the documents which list the API's codes agree with the source code.
 
 use mooncake_proto::api::{ProblemCode, WaitReason};
 use serde_json::{Value, json};
@@ -43,7 +43,7 @@ fn every_error_code_is_documented_with_its_status() {
 }
 
 #[test]
-fn the_alert_covers_exactly_the_blocked_reasons() {
+fn alert_rule_matches_exactly_the_blocked_wait_reasons() {
     let blocked = WaitReason::ALL.iter().filter(|reason| reason.is_blocked());
     let matcher = format!(
         "reason=~\"{}\"",

@@ -1,5 +1,5 @@
-//! What a create request costs follows its size, not what it asks for. Alone in its program, since it looks at the
-//! peak memory of the whole process.
+//! Checks that the memory for validating a create request is proportional to its size, not to what it describes. This
+//! test has its own binary, because it measures the peak memory of the whole process.
 
 use mooncake_proto::{
     api::ManifestJob,
@@ -23,7 +23,7 @@ fn peak_bytes() -> usize {
     kib << 10
 }
 
-/// Reads and validates a body; gives the faults' codes.
+/// Parses and validates a request body, and returns the codes of its validation errors.
 fn faults(body: &[u8]) -> Vec<String> {
     let request: ManifestJob = serde_json::from_slice(body).expect("JSON of the request's shape");
     match validate(request, ValidateOptions::default()) {
@@ -33,8 +33,8 @@ fn faults(body: &[u8]) -> Vec<String> {
 }
 
 #[test]
-fn memory_follows_the_size_of_the_request() {
-    // Three KiB that ask for a million ids of the greatest length, of two files.
+fn validation_memory_is_proportional_to_the_request_size() {
+    // A 3 KiB request that describes a million ids of nearly the maximum length, across two files.
     let mut body: serde_json::Value =
         serde_json::from_str(include_str!("data/rfc_example.json")).expect("the RFC's example is JSON");
     let half = 1u64 << 19;
@@ -59,7 +59,7 @@ fn memory_follows_the_size_of_the_request() {
         small.len()
     );
 
-    // Millions of entries of three bytes: those over the limit are not kept.
+    // A request with millions of three-byte entries. The entries beyond the limit must not be kept.
     let entries = (MAX_BODY_BYTES - (1 << 10)) / 3;
     assert!(entries > 50 * MAX_FILES);
     let many = format!(
@@ -70,6 +70,6 @@ fn memory_follows_the_size_of_the_request() {
     let codes = faults(many.as_bytes());
     assert!(codes.contains(&"limit_exceeded".to_owned()), "{codes:?}");
     let grown = peak_bytes() - before;
-    // Twice while the list grows.
+    // The bound allows for the list taking twice its size while it grows.
     assert!(grown < MAX_FILES * 256 * 4, "{grown} bytes");
 }

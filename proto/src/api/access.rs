@@ -194,7 +194,7 @@ pub struct VersionOrigin {
 }
 
 impl VersionOrigin {
-    /// Without a creator.
+    /// Creates an origin with no creator and no other details.
     pub fn new(model_ref: ModelRef, kind: VersionKind) -> Self {
         Self {
             model_ref,
@@ -256,7 +256,7 @@ pub struct PinEvent {
 }
 
 impl PinEvent {
-    /// Without a step, and labeled without a branch or tag.
+    /// Creates an event that has no step, and whose label names no branch or tag.
     pub fn new(time: String, action: PinAction, model_ref: ModelRef, by: Option<String>) -> Self {
         Self {
             time,

@@ -54,8 +54,8 @@ pub struct SourceJob {
 }
 
 impl SourceJob {
-    /// Identifies the request rather than its listing, so a retry finds its job even if the source has changed. Fields
-    /// with default values are omitted, so adding a field keeps stored digests valid.
+    /// The digest that identifies this request. It does not cover the source's listing, so a retry finds its job even
+    /// if the source has changed. Fields with default values are omitted, so adding a field keeps stored digests valid.
     pub fn digest(&self) -> Digest {
         const IGNORED: [&str; 3] = ["job_id", "dry_run", "base"];
         let defaults = serde_json::json!(Self::default());

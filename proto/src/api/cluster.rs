@@ -7,7 +7,7 @@ use utoipa::ToSchema;
 
 /// A master that has not responded to its leader for this long counts as down.
 pub const ALIVE_WITHIN: Duration = Duration::from_secs(3);
-/// A master that is further behind the leader's log is not ready, and counts as failed.
+/// A master that is more than this many entries behind the leader's log is not ready, and counts as failed.
 pub const MAX_READY_LAG: u64 = 1000;
 /// A voter that has been silent for this long counts as failed in the failure tolerance.
 pub const TOLERANCE_SILENCE: Duration = Duration::from_secs(1);
@@ -140,7 +140,7 @@ pub struct MasterProblem {
 }
 
 impl MasterProblem {
-    /// With the code's remedy.
+    /// Creates a problem of master `id`, with the standard remedy for `code`.
     pub fn new(id: u64, code: MasterProblemCode, cause: String) -> Self {
         let remedy = code.remedy().into();
         Self {
@@ -178,11 +178,11 @@ pub enum MasterProblemCode {
     MasterSuperseded = 10,
     /// A code from a later release.
     #[serde(other)]
-    Other = 7, // its released value
+    Other = 7, // Released programs use this discriminant.
 }
 
 impl MasterProblemCode {
-    /// As in JSON.
+    /// The code's name in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::MasterUnreachable => "master_unreachable",
@@ -332,7 +332,7 @@ pub struct MembershipAnswer {
 mod tests {
     use super::*;
 
-    /// The report of leader 1, whose followers have this role, lag and silence.
+    /// The report of leader 1. Each follower is given as its role, its lag in entries, and its silence in milliseconds.
     fn report(followers: &[(&str, u64, Option<u64>)]) -> ClusterReport {
         let all = [("leader", 0, None)].into_iter().chain(followers.iter().copied());
         let members = (1..).zip(all).map(|(id, (role, lag, silent_ms))| {
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn healthy_voters_keep_up_and_are_neither_sick_nor_stopping() {
+    fn healthy_voters_exclude_learners_and_lagging_silent_sick_or_stopping_masters() {
         let healthy = ("follower", 0, Some(40));
         assert_eq!(report(&[]).healthy_voters(&[]), [1]);
         for other in [

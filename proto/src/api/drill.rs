@@ -1,6 +1,7 @@
-//! The names under which `mooncakectl cluster drill` writes. Masters keep its test data out of an operator's way.
+//! The names of the test data that `mooncakectl cluster drill` writes. Masters use them to hide that data from
+//! operators.
 
-/// The model of a drill's jobs. The list of jobs shows them only if it is filtered.
+/// The model id of a drill's jobs. The job list shows those jobs only if the request has a filter.
 pub const DRILL_MODEL_ID: &str = "mooncake-drill/probe";
 
 /// The teams whose quotas a drill writes ten times a second. They need no token, and the audit log omits those writes.
@@ -15,5 +16,5 @@ pub const DRILL_TEAMS: [&str; 8] = [
     "mooncake-drill-7",
 ];
 
-/// The start of the ids of a drill's jobs.
+/// The prefix of the ids of a drill's jobs.
 pub const DRILL_JOB_PREFIX: &str = "drill-";

@@ -14,9 +14,9 @@ use utoipa::{
 
 pub use crate::pb::session::ReloadGate;
 
-/// Most engines that report to one node.
+/// The maximum number of engines that report to one node.
 pub const MAX_NODE_ENGINES: usize = 128;
-/// How often a report is repeated. A node stops showing an engine that has missed three.
+/// How often an engine's report is resent. A node stops showing an engine after three missed reports.
 pub const ENGINE_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The most engines of a pin that reloads may make unavailable: a number, or a share such as `10%`.
@@ -24,7 +24,7 @@ pub const ENGINE_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 #[serde(transparent)]
 pub struct MaxReloading(MinReady);
 
-// OpenAPI Generator takes a mere reference to a union for an empty object.
+// Inline the schema, because OpenAPI Generator treats a schema that only refers to a union as an empty object.
 impl PartialSchema for MaxReloading {
     fn schema() -> RefOr<Schema> {
         MinReady::schema()
@@ -34,7 +34,7 @@ impl PartialSchema for MaxReloading {
 impl ToSchema for MaxReloading {}
 
 impl MaxReloading {
-    /// What the masters give a new pin whose request names no limit.
+    /// The limit that the masters give a new pin whose request sets none.
     pub const NEW_PIN: Self = Self(MinReady::Percent(25));
 
     /// Whether engines must wait for each other. The default lets them all reload together.
@@ -42,7 +42,7 @@ impl MaxReloading {
         self != Self::default()
     }
 
-    /// The limit for this many engines. A share is rounded down, but is at least one.
+    /// How many of `engines` may reload concurrently. A percentage is rounded down, but to no less than one.
     pub fn of(self, engines: usize) -> usize {
         match self.0 {
             MinReady::Nodes(count) => count as usize,
@@ -106,54 +106,56 @@ pub enum EngineAvailability {
     Unavailable,
 }
 
-/// What `mooncakectl follow` tells its node.
+/// The state of an engine, as `mooncakectl follow` reports it to its node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineReport {
     /// The pin that the engine follows.
     pub pin: String,
-    /// Tells the engines of one pin on one node apart.
+    /// The name that distinguishes this engine from the pin's other engines on the same node.
     pub name: String,
-    /// How it stands.
+    /// The engine's load status.
     pub status: EngineStatus,
-    /// The version that it has, if that is known. The node does not evict it.
+    /// The version that the engine has loaded, if known. The node does not evict that version.
     pub model_ref: Option<ModelRef>,
     /// The reason for the status.
     #[serde(default)]
     pub detail: String,
-    /// Absent if `follow` or its node predates 0.6.0. See [`Self::availability`].
+    /// Whether the engine takes requests. Absent if `follow` or its node predates 0.6.0. See [`Self::availability`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub availability: Option<EngineAvailability>,
-    /// The version that its node links, which the status is about. Older releases omit it.
+    /// The version that the engine's node links, which `status` refers to. Older releases omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wanted: Option<ModelRef>,
     /// A number that identifies one reload, while the engine waits for a slot or uses it. See [`ReloadGate`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ticket: Option<u64>,
-    /// Its latest ticket, until it begins that reload, or if it has abandoned it. Unlike `ticket`, this outlasts a crash of the engine.
+    /// The engine's latest ticket, if it has not begun that reload or has abandoned it. Unlike `ticket`, this is still
+    /// reported after the engine crashes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unused_ticket: Option<u64>,
-    /// Whether it got its weights from a reload, and not at its start. Absent if the engine cannot say.
+    /// Whether the engine got its weights from a reload rather than at startup. Absent if the engine cannot tell.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub is_reloaded: Option<bool>,
-    /// Its last load of `wanted` failed, or it has died with that version. Unlike the status, this outlasts a restart of the engine.
+    /// Whether the engine's last load of `wanted` failed, or it crashed with that version. Unlike `status`, this
+    /// persists across a restart of the engine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_failed: bool,
-    /// Its consecutive failed reloads, of any version. Engines with fewer get a slot first.
+    /// The number of consecutive failed reloads, of any version. Engines with fewer get a reload slot first.
     #[serde(default)]
     pub failed_loads: u32,
-    /// This is the last report of a `follow` that was stopped cleanly. It is not shown.
+    /// Whether this is the final report of a `follow` that was stopped cleanly. Such a report is not displayed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_stopped: bool,
-    /// It takes no requests, because it is asleep or its weights may be a mixture.
+    /// Whether the engine takes no requests, because it is asleep or may have a mixture of old and new weights.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_paused: bool,
-    /// The name of the token that it reports with. The node sets it.
+    /// The name of the token that the report was sent with. The node fills this in.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub caller: String,
 }
 
 impl EngineReport {
-    /// Of an engine that has no version yet.
+    /// Creates the report of an engine that has not loaded a version yet.
     pub fn new(pin: String, name: String) -> Self {
         Self {
             pin,
@@ -174,10 +176,11 @@ impl EngineReport {
         }
     }
 
-    /// What `follow` has reported. For an older one, which checks no health, this follows from the status.
+    /// The reported availability. An older `follow` checks no health and reports none, so it is then derived from the
+    /// status.
     pub fn availability(&self) -> EngineAvailability {
         use {EngineAvailability::*, EngineStatus::*};
-        // Only a serving engine asks for a slot.
+        // A ticket implies loaded weights, because only a serving engine asks for a reload slot.
         let has_weights = self.model_ref.is_some() || self.ticket.is_some();
         self.availability.unwrap_or(match self.status {
             _ if self.is_paused => Unavailable,
@@ -189,7 +192,7 @@ impl EngineReport {
         })
     }
 
-    /// Whether its operator has put it to sleep.
+    /// Whether the operator has put the engine to sleep.
     pub fn is_asleep(&self) -> bool {
         self.is_paused && self.status == EngineStatus::Waiting
     }
@@ -262,12 +265,12 @@ pub struct EngineGroup {
 }
 
 impl EngineGroup {
-    /// Whether they could not load their node's version.
+    /// Whether the group's engines could not load the version that their node links.
     pub fn has_failed(&self) -> bool {
         matches!(self.status, EngineStatus::Failed | EngineStatus::NeedsRestart)
     }
 
-    /// With no engine counted yet.
+    /// Creates an empty group for the engines whose reports match `report`.
     pub fn like(report: &EngineReport) -> Self {
         Self {
             status: report.status,

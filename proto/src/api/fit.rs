@@ -1,4 +1,4 @@
-//! What a dry run says about the space on the nodes.
+//! A dry run's estimate of whether a model fits in the nodes' free space.
 
 use crate::ids::{ModelRef, NodeId};
 use serde::{Deserialize, Serialize};

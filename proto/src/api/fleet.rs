@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
-/// Most managed labels of a node, and most assigned ones.
+/// The maximum number of managed labels of a node. The same limit applies separately to its assigned labels.
 pub const MAX_NODE_LABELS: usize = 256;
-/// Most bytes of their keys and values together.
+/// The maximum total size of the keys and values in one such set of node labels.
 pub const MAX_LABELS_BYTES: usize = 16 << 10;
 
-/// Values by key.
+/// A set of labels, as a map from key to value.
 pub type Labels = BTreeMap<String, String>;
 
 /// Changes a node's labels.

@@ -6,16 +6,16 @@ use crate::{digest::Digest, text::cut};
 const SEPARATOR: &str = "~for-";
 const SOURCE_DIGITS: usize = 12;
 
-/// Writes and reads a lock's text.
+/// Formats and parses the text of a lock.
 pub struct Lock;
 
 impl Lock {
-    /// The lock that holds `source` at `value`, which is a commit, digest or revision.
+    /// Formats the lock that fixes `source` at `value`, which is a commit, digest or revision.
     pub fn bind(value: &str, source: &str) -> String {
         format!("{value}{SEPARATOR}{}", fingerprint(source))
     }
 
-    /// Whether the lock names its source. A bare value could have come from any.
+    /// Whether the lock identifies its source. A bare value could belong to any source.
     pub fn is_bound(text: &str) -> bool {
         text.contains(SEPARATOR)
     }
@@ -34,7 +34,8 @@ impl Lock {
     }
 }
 
-/// An export lacks a URL's credentials and query, so adding them again does not make another source.
+/// A short hash of the source. It ignores a URL's credentials and query, because an export omits them, and adding them
+/// back must not invalidate the lock.
 fn fingerprint(source: &str) -> String {
     let source = listed_source(source);
     Digest::sha256(without_secrets(&source).as_bytes()).to_string()[..SOURCE_DIGITS].to_owned()
@@ -45,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lock_opens_only_with_its_source() {
+    fn lock_is_accepted_only_with_the_source_that_it_was_exported_for() {
         for (exported, given, is_same) in [
             ("hf://org/name@v1", " hf://org/name@v1 ", true),
             ("hf://org/name@v1", "hf://org/name@v2", false),

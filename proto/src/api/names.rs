@@ -7,10 +7,10 @@ use utoipa::ToSchema;
 
 /// The provider of models from a Hugging Face hub.
 pub const HUB_PROVIDER: &str = "huggingface";
-/// Stands for the organization in the source of a repository whose name has none, as in `hf://-/gpt2`.
+/// The placeholder organization for a repository whose name has none, as in `hf://-/gpt2`.
 pub const NO_ORGANIZATION: &str = "-";
 
-/// What to do before the cluster accepts the hub's SHA-256 and Xet formats.
+/// The advice in errors for a cluster that cannot yet accept the hub's SHA-256 and Xet formats.
 pub const NEW_FORMATS_ADVICE: &str = "Programs of 0.7.0 cannot verify that. Upgrade every master and node, and remove \
                                       --max-cluster-version from the masters";
 
@@ -58,35 +58,36 @@ pub struct ListSource {
     pub weights: Option<String>,
     /// A detached signature, to be staged as `model.sig`.
     pub signature: Option<String>,
-    /// A target has trusted keys, so a signed source is listed as that node would list it.
+    /// Whether a target node has trusted keys. A signed source is then listed as that node would list it.
     #[serde(default)]
     pub wants_signature: bool,
-    /// Nobody uses the warnings, so the node need not read the model's documents and headers.
+    /// Whether the caller ignores warnings, so that the node need not read the model's documents and headers.
     #[serde(default)]
     pub names_only: bool,
-    /// For a dry run: one warning for each file that `weights` drops.
+    /// Whether to give one warning for each file that `weights` drops, as a dry run does.
     #[serde(default)]
     pub is_detailed: bool,
-    /// Also download the files, and compare them with a stored version.
+    /// If set, the node also downloads the files, and compares them with this stored version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compare_with: Option<SealedVersion>,
-    /// No program of 0.7.0 is left in the cluster, so a listing may have commit ids of 64 digits and Xet hashes.
+    /// Whether the listing may have 64-digit commit ids and Xet hashes. True once no 0.7.0 program is left in the
+    /// cluster.
     #[serde(default)]
     pub allows_new_formats: bool,
-    /// Masters always set this, because a node of 0.6.0 otherwise records no modification times.
+    /// Whether to record modification times. Masters always set this, because a 0.6.0 node otherwise records none.
     #[serde(default)]
     pub wants_times: bool,
-    /// Of the caller's token. Links and redirects must stay within it.
+    /// The scope of the caller's token. Links and redirects must stay within it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scope: Option<crate::scope::Scope>,
 }
 
-/// All that is needed to compute a version's seal from its files.
+/// What a node needs in order to check a source's files against a version's seal.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SealedVersion {
-    /// The digest of its manifest.
+    /// The digest of the version's manifest.
     pub manifest: crate::digest::Digest,
-    /// The seal that its files give.
+    /// The seal that the files must reproduce.
     pub seal: crate::manifest::Seal,
 }
 
@@ -97,7 +98,7 @@ pub struct SourceListing {
     pub manifest: ManifestSpec,
     /// Skipped files and signs of an incomplete model.
     pub warnings: Vec<Warning>,
-    /// The request's `weights`, which shows that the node understood them.
+    /// The request's `weights`, echoed to show that the node understood that option.
     pub weights: Option<String>,
     /// The branch or tag of a hub source. `None` if it named a commit.
     pub name: Option<String>,
@@ -109,11 +110,11 @@ pub struct SourceListing {
     /// A file has no digest, ETag or time, so nothing shows whether it has changed since another listing.
     #[serde(default)]
     pub is_unversioned: bool,
-    /// If a file has no digest: the revision that follows from the location, sizes and ETags, and one that also depends on the
-    /// node's endpoint. The master adds the times.
+    /// Present if a file has no digest: two revisions derived from the location, sizes and ETags, of which the second
+    /// also depends on the node's endpoint. The master then mixes in the modification times.
     #[serde(default)]
     pub base_revisions: Option<[String; 2]>,
-    /// The result of [`ListSource::compare_with`]. A node of 0.6.0 gives none.
+    /// Whether the files reproduce the seal of [`ListSource::compare_with`]. A 0.6.0 node omits this.
     #[serde(default)]
     pub has_sealed_bytes: Option<bool>,
     /// Set by the master if a file has no digest: a short digest of the location and of all that the source said about the files.
@@ -128,15 +129,15 @@ pub struct SourceListing {
 pub struct CommitTree {
     /// The repository's id, as the hub spells it.
     pub repo: String,
-    /// 40 or 64 hex digits.
+    /// The commit id, as 40 or 64 hex digits.
     pub commit: String,
-    /// From the hub's description; empty if it has none.
+    /// The `pipeline_tag` in the hub's description of the model, or empty if there is none.
     pub pipeline_tag: String,
-    /// Likewise.
+    /// The `library_name` in the hub's description of the model, or empty if there is none.
     pub library_name: String,
-    /// The commit may have more files than these.
+    /// Whether `files` may be incomplete.
     pub is_partial: bool,
-    /// Sorted by path.
+    /// The commit's files, sorted by path.
     pub files: Vec<TreeFile>,
     /// The files that the commit's signature leaves out on purpose, if the listing read it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -162,16 +163,16 @@ impl CommitTree {
 /// One file of a [`CommitTree`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TreeFile {
-    /// Relative to the repository.
+    /// The file's path, relative to the repository.
     pub path: String,
-    /// Exact size.
+    /// The file's exact size.
     pub size_bytes: u64,
-    /// As in a manifest.
+    /// The file's checksum, in the same form as in a manifest.
     pub checksum: String,
 }
 
 impl TreeFile {
-    /// Whether the hub has hidden its hash, as it does from those who have no access to a gated repository.
+    /// Whether the hub has masked the file's hash, as it does for callers without access to a gated repository.
     pub fn is_masked(&self) -> bool {
         self.checksum.ends_with('*')
     }

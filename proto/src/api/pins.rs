@@ -120,7 +120,7 @@ impl PinView {
         self.pending.as_ref().unwrap_or(&self.current)
     }
 
-    /// The status for people.
+    /// A human-readable form of the pin's status.
     pub fn summary(&self) -> &'static str {
         match self.status {
             PinStatus::Ready if self.pending.is_some() => "ready to promote",

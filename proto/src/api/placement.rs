@@ -146,7 +146,7 @@ pub enum PinTeam {
 }
 
 impl PinDetails {
-    /// With every other detail at its default.
+    /// Creates the details of `pin`, with all other fields at their defaults.
     pub fn new(pin: PinView, keep_last_copy: bool) -> Self {
         Self {
             summary: pin.summary().into(),
@@ -239,7 +239,7 @@ pub struct Hold {
 }
 
 impl Hold {
-    /// A hold of this kind.
+    /// Creates a hold (a reason why a copy is kept) of this kind.
     pub fn new(kind: HoldKind, detail: impl Into<String>) -> Self {
         let detail = detail.into();
         Self { kind, detail }

@@ -99,7 +99,7 @@ pub enum ProblemCode {
 }
 
 impl ProblemCode {
-    /// The HTTP status that goes with it.
+    /// The HTTP status of a response with this code.
     pub const fn status(self) -> u16 {
         match self {
             Self::InvalidJson | Self::InvalidRequest | Self::InvalidParameter => 400,
@@ -144,7 +144,7 @@ impl ProblemCode {
         }
     }
 
-    /// The human title of the code.
+    /// The human-readable title of the code.
     pub const fn title(self) -> &'static str {
         match self {
             Self::InvalidJson => "The body is not valid JSON for this request",
@@ -234,7 +234,7 @@ pub struct Refusal {
 }
 
 impl Refusal {
-    /// A refusal that will not pass.
+    /// Creates a permanent refusal, which a retry would not change.
     pub fn new(by: String, status: u16, words: String) -> Self {
         Self {
             by,
@@ -253,7 +253,7 @@ impl std::fmt::Display for Refusal {
 }
 
 impl Problem {
-    /// A problem of `code` with a detail for a person.
+    /// Creates a problem with this code and a human-readable detail.
     pub fn new(code: ProblemCode, detail: impl Into<String>) -> Self {
         let name = serde_json::to_value(code).expect("a unit variant encodes");
         Self {
@@ -267,13 +267,13 @@ impl Problem {
         }
     }
 
-    /// With the faults of a request.
+    /// Sets the request's validation errors.
     pub fn with_errors(mut self, errors: Vec<Fault>) -> Self {
         self.errors = errors;
         self
     }
 
-    /// With the job it is about.
+    /// Sets the id of the job that the problem is about.
     pub fn with_job(mut self, job_id: impl Into<String>) -> Self {
         self.job_id = Some(job_id.into());
         self

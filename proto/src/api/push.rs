@@ -17,9 +17,9 @@ use utoipa::ToSchema;
 pub const PUSH_SOURCE: &str = "push://";
 /// The path of upload URLs on a node, before their key.
 pub const UPLOAD_PATH: &str = "/api/v1/uploads";
-/// The copies that the cluster keeps of a pushed version, which has no source to return to.
+/// The number of copies that the cluster keeps of a pushed version, which cannot be downloaded again.
 pub const PUSHED_COPIES: usize = 2;
-/// Most files in an [`UploadOffer`].
+/// The maximum number of files in an [`UploadOffer`].
 pub const MAX_BASE_FILES: usize = 4096;
 
 /// Creates a job whose files the caller uploads.
@@ -103,7 +103,7 @@ pub struct PushStatus {
 }
 
 impl PushStatus {
-    /// Without copies, errors or a URL.
+    /// Creates a status with no copies, error or upload URL.
     pub fn new(model_ref: ModelRef, status: JobStatus, seed_node_id: NodeId) -> Self {
         Self {
             model_ref,
@@ -120,23 +120,23 @@ impl PushStatus {
     }
 }
 
-/// What the caller can send deltas against.
+/// The base files against which the caller can send deltas.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct UploadOffer {
     /// The SHA-256 of each file. A delta names its base file by its index here.
     pub base_files: Vec<Digest>,
 }
 
-/// What the seed wants.
+/// The seed's response to an [`UploadOffer`], which says what to upload.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct UploadPlan {
-    /// Every block of a file but its last has this size.
+    /// The size of every block of a file, except its last.
     pub block_size_bytes: u32,
-    /// The files of which it lacks blocks.
+    /// The files of which the seed lacks blocks.
     pub files: Vec<MissingBlocks>,
-    /// Whether it has each of the offered files.
+    /// For each offered base file, whether the seed has it.
     pub has_base: Vec<bool>,
-    /// How many concurrent requests it can use. 0 if it does not say.
+    /// The number of concurrent requests that the seed can use, or 0 if it does not report that.
     #[serde(default)]
     pub requests: usize,
 }
@@ -144,35 +144,35 @@ pub struct UploadPlan {
 /// The blocks that a seed lacks of one file.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct MissingBlocks {
-    /// In the manifest.
+    /// The file's path in the manifest.
     pub path: String,
     /// The number of the file's first block.
     pub first_block: u32,
-    /// Runs of block numbers.
+    /// The numbers of the missing blocks, as ranges.
     pub blocks: Vec<Range<u32>>,
 }
 
 /// Precedes each block of an upload, as three little-endian numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockHeader {
-    /// Its number.
+    /// The block's number.
     pub block: u32,
-    /// The bytes that follow. Fewer than the block has mean that it is compressed.
+    /// The number of bytes that follow. If that is less than the block's size, the block is compressed.
     pub len: u32,
-    /// The CRC-32 of the decoded block, which shows a delta against the wrong bytes before the file is hashed.
+    /// The CRC-32 of the decoded block. It detects a delta against the wrong base before the whole file is hashed.
     pub crc: u32,
 }
 
 impl BlockHeader {
-    /// The length of its encoding.
+    /// The size of an encoded header.
     pub const BYTES: usize = 12;
 
-    /// From its fields.
+    /// Creates a header.
     pub const fn new(block: u32, len: u32, crc: u32) -> Self {
         Self { block, len, crc }
     }
 
-    /// As it is sent.
+    /// Encodes the header for sending.
     pub fn encode(self) -> [u8; Self::BYTES] {
         let fields = [self.block, self.len, self.crc].map(u32::to_le_bytes);
         std::array::from_fn(|at| fields[at / 4][at % 4])
@@ -185,7 +185,7 @@ impl BlockHeader {
     }
 }
 
-/// The end of the upload URL for a manifest, on the node that registered with this secret.
+/// The last segment of the upload URL for a manifest, on the node that registered with this secret.
 pub fn upload_key(secret: &[u8], manifest: &Digest) -> Digest {
     Digest::sha256(&[manifest.as_bytes(), secret].concat())
 }

@@ -8,8 +8,8 @@ use serde::{
 use std::{fmt, marker::PhantomData};
 use utoipa::ToSchema;
 
-/// Reads a list, and keeps at most one entry more than `LIMIT`. That shows the excess without storing it, which matters
-/// because three bytes of JSON (`{},`) can take hundreds in memory.
+/// Deserializes a list, but keeps at most `LIMIT + 1` entries. The extra entry shows that the limit was exceeded. The
+/// rest are discarded, because three bytes of JSON (`{},`) can take hundreds of bytes in memory.
 pub fn at_most<'de, const LIMIT: usize, T, D>(deserializer: D) -> Result<Option<Vec<T>>, D::Error>
 where
     T: Deserialize<'de>,

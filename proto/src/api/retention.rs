@@ -1,4 +1,4 @@
-//! How model versions are used, what keeps them, and the pruning of the others.
+//! The usage of model versions, the reasons to keep them, and the pruning of versions that nothing keeps.
 
 use super::{Hold, ModelDeleted};
 use crate::ids::{ModelRef, NodeId};

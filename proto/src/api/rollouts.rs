@@ -12,27 +12,27 @@ use utoipa::{
     openapi::{ObjectBuilder, OneOfBuilder, RefOr, Schema, Type},
 };
 
-/// Starts a source that names a staged version: `model://ID@REVISION`, optionally with `?format=F&provider=P`.
+/// The prefix of a source that names a staged version: `model://ID@REVISION`, optionally with `?format=F&provider=P`.
 pub const MODEL_SCHEME: &str = "model://";
-/// Starts a source that names the current version of a pin: `pin://NAME`.
+/// The prefix of a source that names the current version of a pin: `pin://NAME`.
 pub const PIN_SCHEME: &str = "pin://";
-/// Most pairs of a version and a node in a [`PinUse`].
+/// The maximum number of (version, node) pairs in a [`PinUse`].
 pub const MAX_PIN_USES: usize = 1024;
 
 /// How many of a pin's nodes must have an update before it becomes current.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MinReady {
-    /// This many, or all if there are fewer.
+    /// This many nodes, or all of them if the pin has fewer.
     Nodes(u32),
-    /// This share, rounded up.
+    /// This percentage of the nodes, rounded up.
     Percent(u32),
 }
 
 impl MinReady {
-    /// The default.
+    /// All of the pin's nodes, which is the default.
     pub const ALL: Self = Self::Percent(100);
 
-    /// The number that is needed out of `nodes`.
+    /// How many of `nodes` must have the update.
     pub fn of(self, nodes: u64) -> u64 {
         match self {
             Self::Nodes(count) => nodes.min(count.into()),
@@ -73,7 +73,7 @@ impl fmt::Display for MinReady {
     }
 }
 
-// Snapshots and the Raft log hold this text.
+// This text form is stored in snapshots and the Raft log.
 impl Serialize for MinReady {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(self)
@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_share_is_rounded_up_and_a_number_never_exceeds_the_nodes() {
+    fn min_ready_rounds_percentages_up_caps_counts_and_rejects_invalid_values() {
         for (json, nodes, needed) in [
             ("\"90%\"", 10, 9),
             ("\"90%\"", 3, 3),

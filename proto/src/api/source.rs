@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
-/// The code in a problem's `errors` when the source is still being listed. The same request joins that listing.
+/// The code in a problem's `errors` while the source is still being listed. A retry waits for the same listing.
 pub const STILL_LISTING: &str = "still_listing";
 
 /// The response to a dry run.

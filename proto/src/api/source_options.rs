@@ -3,26 +3,26 @@
 use crate::text::cut;
 use serde::{Deserialize, Serialize};
 
-/// Options that are remembered for one version.
+/// The maximum number of options that are stored for one version.
 const MAX_OPTIONS: usize = 32;
 
-/// Which option it is.
+/// The kind of a source option.
 // The order of the variants is part of the stored format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OptionKind {
-    /// One that only the caller knows.
+    /// An option that only the caller understands.
     Other,
-    /// It overrides the model id.
+    /// `--model-id`, which overrides the model id.
     ModelId,
-    /// It keeps one format of weights.
+    /// `--weights`, which keeps one format of weights.
     Weights,
-    /// It selects files by a pattern.
+    /// `--include`, which selects files by a pattern.
     Include,
-    /// It skips files by a pattern.
+    /// `--exclude`, which skips files by a pattern.
     Exclude,
 }
 
-/// Each option's kind, for decisions, and its text as on the command line, for people.
+/// A list of options. Each has a kind, on which code decides, and its command-line text, which is shown to users.
 // The fields are part of the stored format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceOptions {
@@ -31,7 +31,7 @@ pub struct SourceOptions {
 }
 
 impl SourceOptions {
-    /// The options of a request. The two kinds of patterns alternate, so that the start of a long list has both.
+    /// Collects the options of a request. Include and exclude patterns alternate, so that a truncated list has both.
     pub fn new(
         model_id: Option<&str>,
         weights: Option<&str>,
@@ -82,7 +82,7 @@ impl SourceOptions {
             .for_each(|text| *text = cut(text).into_owned());
     }
 
-    /// Whether one of them has this kind.
+    /// Whether any option has this kind.
     pub fn has(&self, kind: OptionKind) -> bool {
         self.kinds.contains(&kind)
     }
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kinds_are_recovered_from_truncated_text() {
+    fn option_kinds_are_parsed_back_from_truncated_text() {
         let patterns = ["a b".to_owned(), "--model-id \"".repeat(100)];
         let mut options = SourceOptions::new(Some("org/m"), Some("auto"), &patterns, &patterns[1..]);
         options.truncate();

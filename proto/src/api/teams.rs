@@ -1,4 +1,4 @@
-//! Teams, their quotas, and the hand-over of a pin.
+//! Teams, their quotas, and the transfer of a pin between teams.
 
 use super::{PinDetails, Warning};
 use crate::ids::ModelRef;

@@ -5,16 +5,17 @@ use serde::{Deserialize, Serialize};
 use std::{fmt, str::FromStr};
 use utoipa::ToSchema;
 
-/// Lets secret scanners and the audit log recognise generated tokens.
+/// The prefix of generated tokens, by which secret scanners and the audit log recognize them.
 const TOKEN_PREFIX: &str = "mct_";
-/// Replaces it in a token's other spelling. llama.cpp sends only tokens of `hf_` and letters or digits.
+/// Replaces `TOKEN_PREFIX` in a token's alternative spelling. llama.cpp sends only tokens that consist of `hf_` and
+/// letters or digits.
 const HUB_TOKEN_PREFIX: &str = "hf_mct";
 
-/// Continues a sentence about a token that a restore has brought back.
+/// The end of an error message about a token that was restored from a backup and is not confirmed yet.
 pub const CONFIRM_TOKENS_ADVICE: &str =
     "was restored from a backup, and opens nothing until an admin runs `mooncakectl token confirm`";
 
-/// A generated token, spelled like one of the Hugging Face hub. Every port accepts both spellings.
+/// Rewrites a generated token to look like a Hugging Face token. Every port accepts both spellings.
 pub fn hub_spelling(token: &str) -> String {
     token.replacen(TOKEN_PREFIX, HUB_TOKEN_PREFIX, 1)
 }

@@ -1,4 +1,4 @@
-//! What a job cost, and what its copies took on the wire.
+//! The cost of a job, and the bytes that its transfers sent over the network.
 
 use crate::ids::{ModelRef, NodeId};
 use serde::{Deserialize, Serialize};
@@ -33,7 +33,7 @@ pub struct Transfer {
 }
 
 impl Transfer {
-    /// Adds another node's.
+    /// Adds another node's transfer totals to these.
     pub fn add(&mut self, other: Self) {
         self.wire_bytes = self.wire_bytes.saturating_add(other.wire_bytes);
         self.content_bytes = self.content_bytes.saturating_add(other.content_bytes);

@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 use url::Url;
 use utoipa::ToSchema;
 
-/// The largest request that is stored, as JSON.
+/// The maximum JSON size of a request that is stored.
 const MAX_BYTES: usize = 32 << 10;
-/// Enough to notice a change, and too few to confirm a guess of a secret.
+/// The hex digits kept of the hash of omitted secrets: enough to notice a change, but too few to confirm a guess.
 const OMITTED_DIGITS: usize = 8;
 
 /// The source of a pin's version, and every option that selected or named its files.
@@ -46,7 +46,7 @@ pub struct VersionRequest {
 }
 
 impl VersionRequest {
-    /// Removes the secrets from its URLs, and records that in `omitted`.
+    /// Removes the secrets from the request's URLs, and records a short hash of their queries in `omitted`.
     pub fn without_secrets(mut self) -> Self {
         let mut queries = None::<String>;
         for url in [&mut self.source].into_iter().chain(&mut self.url_prefix) {
@@ -63,7 +63,7 @@ impl VersionRequest {
         self
     }
 
-    /// Whether a pin file can name its source, and it is small enough.
+    /// Whether the request can be stored: a pin file must be able to name its source, and it must fit in `MAX_BYTES`.
     pub fn is_storable(&self) -> bool {
         (self.source.starts_with('/') || self.source.contains("://"))
             && serde_json::to_vec(self).is_ok_and(|json| json.len() <= MAX_BYTES)
@@ -73,14 +73,14 @@ impl VersionRequest {
 /// The source without the parts of a URL that can hold a password or a signature.
 pub fn without_secrets(source: &str) -> String {
     let source = source.trim();
-    // A bucket's query can only be a `versionId`.
+    // A bucket URL keeps its query, which can only be a `versionId`.
     let is_bucket = || matches!(Source::parse(source), Ok(Source::Bucket(_)));
     let source = match source {
         _ if source.starts_with('/') || source.starts_with(MODEL_SCHEME) => return source.into(),
         _ if is_bucket() => source,
         _ => source.split(['?', '#']).next().unwrap_or_default(),
     };
-    // In `hf://NAME@REVISION`, the name only looks like a user.
+    // Skip `hf://NAME@REVISION`, in which the URL parser mistakes the name for a user name.
     match Url::parse(source) {
         Ok(mut url) if url.scheme() != "hf" && (!url.username().is_empty() || url.password().is_some()) => {
             let _ = (url.set_username(""), url.set_password(None));
@@ -90,7 +90,8 @@ pub fn without_secrets(source: &str) -> String {
     }
 }
 
-/// A source that a node has listed, as a pin file must spell it. There, a bare path is one of the caller's machine.
+/// Spells a source that a node has listed as a pin file must. A path becomes a `file://` URL, because a bare path in a
+/// pin file refers to the caller's machine.
 pub fn listed_source(source: &str) -> String {
     Url::from_file_path(source.trim()).map_or_else(|()| source.trim().into(), Into::into)
 }
@@ -100,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn recorded_source_loses_only_its_secrets() {
+    fn without_secrets_removes_only_url_credentials_queries_and_fragments() {
         for kept in [
             "hf://org/name@v3/onnx",
             "hf://gpt2@v1",
@@ -124,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_with_different_queries_stay_different() {
+    fn requests_with_different_queries_still_differ_after_secrets_are_removed() {
         let stored = |source: &str| {
             let request = VersionRequest {
                 source: source.into(),

@@ -25,7 +25,7 @@ pub enum JobStatus {
 }
 
 impl JobStatus {
-    /// Whether it never changes again.
+    /// Whether the job has ended, so that its status never changes again.
     pub const fn is_terminal(self) -> bool {
         matches!(self, Self::Completed | Self::Failed | Self::Canceled)
     }
@@ -335,7 +335,7 @@ pub struct NodeEntry {
 }
 
 impl NodeEntry {
-    /// The words of `summary`, by which nodes can be filtered.
+    /// The values that can appear in `summary`, by which nodes can be filtered.
     pub const STATUSES: [&str; 6] = ["up", "suspected", "down", "draining", "cordoned", "revoked"];
 
     /// Whether the node has this status, and all labels of the selector.

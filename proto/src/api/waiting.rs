@@ -4,7 +4,7 @@ use crate::ids::{JobId, ModelRef, NodeId};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Below a node's root: its [`NodeTransfers`] in JSON.
+/// The path, relative to a node's root, of the file that holds its [`NodeTransfers`] as JSON.
 pub const TRANSFERS_FILE: &str = ".mooncake/transfers.json";
 
 /// What a placement waits for, or what limits its rate.
@@ -103,7 +103,7 @@ impl WaitReason {
         all.find(|reason| reason.as_str() == name).unwrap_or(Self::Other)
     }
 
-    /// Whether something has gone wrong, or is in the way, rather than taking its time.
+    /// Whether this reason is an error or an obstacle, as opposed to normal work that takes time.
     pub fn is_blocked(self) -> bool {
         self <= Self::Retry
     }
@@ -132,7 +132,7 @@ pub struct Wait {
 }
 
 impl Wait {
-    /// Without a peer, a job or idle time.
+    /// Creates a wait with no peer, blocking job or idle time.
     pub fn new(node_id: NodeId, reason: WaitReason, detail: String) -> Self {
         Self {
             node_id,
@@ -148,20 +148,20 @@ impl Wait {
 /// The transfers that are running on one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeTransfers {
-    /// Sorted by model.
+    /// The transfers, sorted by model version.
     pub transfers: Vec<NodeTransfer>,
 }
 
 /// One running transfer, as its node sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeTransfer {
-    /// What it brings.
+    /// The model version that is being transferred.
     pub model_ref: ModelRef,
-    /// The pins whose current version that is.
+    /// The pins that have this version as their current one.
     pub pins: Vec<String>,
-    /// What limits it.
+    /// What the transfer waits for, or what limits its rate.
     pub reason: WaitReason,
-    /// For people.
+    /// A human-readable explanation of the reason.
     pub detail: String,
     /// The bytes that the node has verified.
     #[serde(default)]
@@ -172,7 +172,7 @@ pub struct NodeTransfer {
 }
 
 impl NodeTransfer {
-    /// Without pins.
+    /// Creates a transfer with no pins and no progress.
     pub fn new(model_ref: ModelRef, reason: WaitReason, detail: String) -> Self {
         Self {
             model_ref,
@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_agree_with_json_and_later_ones_are_tolerated() {
+    fn reason_names_match_json_and_unknown_names_become_other() {
         for &reason in WaitReason::ALL {
             assert_eq!(serde_json::json!(reason), reason.as_str());
             assert_eq!(WaitReason::named(reason.as_str()), reason);

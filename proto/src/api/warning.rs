@@ -4,11 +4,11 @@ use super::Warning;
 
 /// What a warning describes.
 enum Subject {
-    /// The request or its files, and so every job that runs it.
+    /// The warning is about the request or its files, so it applies to every job that runs the request.
     Request,
-    /// The cluster during one job or one update of a pin.
+    /// The warning is about the state of the cluster during one job or one update of a pin.
     Run,
-    /// The request if the warning points to one of its fields, and otherwise the run.
+    /// The warning counts as `Request` if it points to a field of the request, and otherwise as `Run`.
     Either,
 }
 
@@ -32,7 +32,7 @@ macro_rules! codes {
         fn subject(name: &str) -> Subject {
             match name {
                 $($name => Subject::$subject,)*
-                // What a node of a later release found in the files.
+                // An unknown code comes from a node of a later release, which reports what it found in the files.
                 _ => Subject::Request,
             }
         }
@@ -93,7 +93,7 @@ codes! {
     SourceUnreadable = "source_unreadable", Run;
     Superseded = "superseded", Run;
     UpdateQueued = "update_queued", Run;
-    // Only 0.6.0 and earlier gave this. It no longer holds when such a job is retried.
+    // Only 0.6.0 and earlier emitted this warning. It no longer applies when such a job is retried.
     ChecksumNotEnforced = "checksum_not_enforced", Run;
 }
 
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retry_inherits_a_missing_digest_but_not_an_old_seed() {
+    fn unchecked_checksum_warning_describes_the_request_only_if_it_has_a_pointer() {
         let unchecked = Warning::new(WarningCode::ChecksumNotChecked, "");
         assert!(!unchecked.describes_request());
         assert!(unchecked.at("/manifest/files/0/checksum").describes_request());

@@ -27,7 +27,7 @@ impl Secret {
         })
     }
 
-    /// Takes the secret's bytes.
+    /// Creates a shared secret from its bytes. Fails if it is too short.
     pub fn new(bytes: &[u8]) -> Result<Self, String> {
         if bytes.len() < MIN_SECRET_BYTES {
             return Err(format!(
@@ -41,7 +41,7 @@ impl Secret {
         })
     }
 
-    /// Adds a certificate to the shared secret, if there is one.
+    /// Creates credentials from a certificate, and keeps the shared secret if there is one.
     pub fn with_tls(shared: Option<Self>, tls: Tls) -> Self {
         Self {
             key: shared.and_then(|shared| shared.key),
@@ -57,8 +57,8 @@ impl Secret {
 
 /// The same secret with a UTF-8 byte order mark added or removed.
 ///
-/// Earlier releases use the mark as part of the key, so stripping it would split a cluster during a rolling
-/// upgrade. Instead the opener continues with whichever form the acceptor has proved.
+/// Earlier releases use the mark as part of the key, so stripping it would split a cluster during a rolling upgrade.
+/// Instead, the connecting end uses whichever form matches the accepting end's proof.
 pub(super) fn toggle_bom(key: &[u8]) -> Vec<u8> {
     const BOM: &[u8] = "\u{feff}".as_bytes();
     key.strip_prefix(BOM)
@@ -71,7 +71,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// A listener beyond loopback needs a secret, unless it requires TLS. The error says what to do.
+/// Refuses a non-loopback listen address unless there is a secret or TLS is required. The error gives the remedy.
 pub fn check_listen(what: &str, address: &SocketAddr, secret: Option<&Secret>) -> Result<(), String> {
     let closed =
         secret.is_some_and(|secret| secret.key.is_some() || secret.tls().is_some_and(Tls::is_required));

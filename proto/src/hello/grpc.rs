@@ -1,4 +1,4 @@
-//! The hello under gRPC: a lazy channel that opens with it, and an accept loop that demands it.
+//! The handshake below gRPC: a lazy channel whose connections start with it, and an accept loop that requires it.
 
 use super::{HANDSHAKE_TIMEOUT, HelloConfig, PeerInfo, Purpose, admit, open};
 use hyper_util::rt::TokioIo;
@@ -21,20 +21,20 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint, Server, server::Connected};
 
-/// Handshakes under way at once on one port: strangers that stay silent must not use up the process.
+/// The maximum number of concurrent handshakes on one port, so that silent connections cannot exhaust the process.
 const MAX_HANDSHAKES: usize = 256;
-/// Accepted connections that wait for the server to take them.
+/// The maximum number of accepted connections that wait for the server to take them.
 const ACCEPT_QUEUE: usize = 64;
 /// How long to wait for a TCP connection inside a cluster.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long one address of a name is tried alone, as in RFC 8305.
+/// How long to try one address of a name before also trying the next, as in RFC 8305.
 const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
-/// HTTP/2 pings find a peer that vanished without a reset.
+/// The interval of HTTP/2 pings, which detect a peer that vanished without a reset.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// After a ping without an answer.
+/// How long to wait for the response to a ping before closing the connection.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A connection whose hello was accepted.
+/// A connection whose handshake has succeeded.
 #[derive(Debug)]
 pub struct HelloStream {
     inner: Stream,
@@ -77,8 +77,8 @@ impl AsyncWrite for HelloStream {
     }
 }
 
-/// A lazy gRPC channel to `address` (`host:port`) whose every connection opens with the hello. It
-/// reconnects by itself when used again after a failure.
+/// A lazy gRPC channel to `address` (`host:port`), each of whose connections starts with the
+/// handshake. After a failure, it reconnects when it is next used.
 ///
 /// # Panics
 /// If `address` is not `host:port` (addresses are checked where they are configured).
@@ -107,7 +107,7 @@ where
 /// Like [`channel`], passing each connection through `wrap` after its handshake.
 ///
 /// # Panics
-/// As [`channel`].
+/// If `address` is not `host:port`.
 pub fn channel_with<S>(
     address: &str,
     config: Arc<HelloConfig>,
@@ -129,7 +129,8 @@ where
             let (target, config) = (target.clone(), config.clone());
             async move {
                 let mut addresses = crate::dns::resolve(&target).await?;
-                // One name can stand for all masters, and one that responds may still be of no use.
+                // Shuffle the addresses, because one name can resolve to all masters, and one that responds may still
+                // be unusable.
                 addresses.shuffle(&mut rand::rng());
                 let stream = dial(addresses, config, purpose).await?;
                 Ok::<_, io::Error>(TokioIo::new(wrap(stream)?))
@@ -161,7 +162,7 @@ async fn dial(
             Err(_) => {}
         }
     }
-    // A failed handshake says more than a closed port.
+    // Prefer a handshake error, which is more informative than a refused connection.
     let error = errors.into_iter().max_by_key(|error| error.get_ref().is_some());
     Err(error.unwrap_or_else(|| io::Error::other("the name has no address")))
 }
@@ -173,8 +174,8 @@ pub fn grpc_server() -> Server {
         .http2_keepalive_timeout(Some(2 * KEEP_ALIVE_TIMEOUT))
 }
 
-/// Accepts connections and yields those whose hello held. Handshakes run concurrently, at most 256; what
-/// fails is logged (once per connection, at `warn`) and closed. Ends when the stream is dropped.
+/// Accepts connections, and yields those whose handshake succeeds. Up to 256 handshakes run concurrently. A connection
+/// whose handshake fails is logged once at `warn`, and closed. Dropping the stream stops accepting.
 pub fn incoming(
     listener: TcpListener,
     config: Arc<HelloConfig>,
@@ -193,7 +194,7 @@ pub fn incoming(
             let (socket, from) = match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    // Out of file descriptors or a connection that died in the queue: neither ends the port.
+                    // Either file descriptors have run out, or a queued connection died. Keep listening in both cases.
                     tracing::warn!(%error, "cannot accept a connection");
                     tokio::time::sleep(Duration::from_millis(50)).await;
                     continue;

@@ -1,15 +1,15 @@
-//! The versioned hello that opens every connection between processes (`hello.proto` has the messages).
+//! The versioned handshake that opens every connection between processes. `hello.proto` defines its messages.
 //!
-//! Guaranteed after [`connect`] and [`accept`] returned `Ok`: both ends speak a common protocol version,
-//! name the same cluster, and, where a secret is configured, each end proved to the other that it knows the
-//! secret, bound to this connection's nonces and to everything both said (so a proof cannot be replayed or
-//! moved to another connection). Without TLS, what follows is neither encrypted nor authenticated.
+//! When [`connect`] and [`accept`] return `Ok`, both ends share a protocol version and name the same cluster. If a
+//! secret is configured, each end has also proved that it knows the secret. The proof covers this connection's nonces
+//! and both opening messages, so it cannot be replayed or used on another connection. Without TLS, the traffic that
+//! follows is neither encrypted nor authenticated.
 //!
 //! [`open`] and [`admit`] put mutual TLS below the handshake where it is configured. The certificate then replaces
 //! the secret, and must name the id and role that its holder claims.
 //!
-//! The proof is HMAC-SHA256 (RFC 2104) over `role || 0 || ClientHello || ServerHello`, each message as it was sent,
-//! behind its length, in the manner of SCRAM's bound nonces (RFC 5802).
+//! The proof is HMAC-SHA256 (RFC 2104) over `role || 0 || ClientHello || ServerHello`. Each message is included as it
+//! was sent, with its length prefix. This binds the nonces as SCRAM does (RFC 5802).
 
 mod credentials;
 mod grpc;
@@ -25,30 +25,32 @@ use std::{io, sync::Arc, time::Duration};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// The first field of a hello, so that a stray connection is told apart from an old version.
+/// The first field of a `ClientHello`, which distinguishes an unrelated program from an old version of this one.
 const MAGIC: &[u8] = b"MOONCAKE";
-/// Largest hello message: identities are a few hundred bytes; a stranger must not make us allocate.
+/// The maximum size of a handshake message. Real ones have a few hundred bytes, and an unauthenticated peer must not
+/// cause large allocations.
 const MAX_MESSAGE_BYTES: u32 = 4096;
-/// Longest time for the whole exchange: four messages on a connection that is already open.
+/// The timeout of the whole handshake, on a connection that is already open.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const NONCE_BYTES: usize = 32;
-/// Longest piece of the other end's text in a message.
+/// The maximum number of characters of the other end's text that an error message quotes.
 const MAX_SHOWN_CHARS: usize = 128;
 
-/// A bit of [`HelloConfig::features`], frozen: on data connections this end speaks of RDMA first (`peer.proto`).
+/// The bit of [`HelloConfig::features`] which says that this end starts data connections by negotiating RDMA (see
+/// `peer.proto`). Its value must never change.
 pub const FEATURE_RDMA: u64 = 1;
 
 /// The code of a refusal whose cause is that this process's own key is revoked.
 pub const KEY_REVOKED: &str = "key_revoked";
 
-/// What this process says of itself.
+/// The identity and credentials that this process presents in a handshake.
 #[derive(Clone, Debug)]
 pub struct HelloConfig {
-    /// Both ends must name the same.
+    /// The cluster id, which must be the same at both ends.
     pub cluster_id: String,
-    /// `None` only on loopback (see [`check_listen`]).
+    /// The credentials. They may be `None` only on loopback (see [`check_listen`]).
     pub secret: Option<Secret>,
-    /// A client's `host:port`, a master's decimal Raft id.
+    /// The process's id: `host:port` for a node, or the decimal Raft id for a master.
     pub node_id: String,
     /// The random id on this process's disk.
     pub instance_id: String,
@@ -121,14 +123,14 @@ impl From<Purpose> for pb::Purpose {
     }
 }
 
-/// What the other end said, after it was checked.
+/// The verified identity of the other end, and what the handshake negotiated.
 #[derive(Clone, Debug)]
 pub struct PeerInfo {
-    /// Its id.
+    /// The peer's id: `host:port` for a node, or the decimal Raft id for a master.
     pub node_id: String,
-    /// The random id on its disk.
+    /// The random id on the peer's disk.
     pub instance_id: String,
-    /// For log lines.
+    /// The peer's program and release, for log messages.
     pub software: String,
     /// What the connection is for.
     pub purpose: Purpose,
@@ -136,27 +138,27 @@ pub struct PeerInfo {
     pub version: u32,
     /// Features both ends have.
     pub features: u64,
-    /// Its verified certificate, unless the connection is plaintext.
+    /// The peer's verified certificate, or `None` if the connection is plaintext.
     pub certificate: Option<Arc<Certificate>>,
 }
 
-/// Why a hello failed. `Refused` says the same on both ends.
+/// Why a handshake failed. A refusal has the same code and message at both ends.
 #[derive(Debug, thiserror::Error)]
 pub enum HelloError {
-    /// One end refuses the other: trying again without a change of configuration is of no use.
+    /// One end refused the other. A retry cannot succeed until the configuration changes.
     #[error("refused ({code}): {message}")]
     Refused {
-        /// Stable: `not_mooncake`, `version_mismatch`, `wrong_cluster`, `secret_required`,
+        /// A stable code: `not_mooncake`, `version_mismatch`, `wrong_cluster`, `secret_required`,
         /// `secret_not_configured`, `wrong_secret`, `wrong_purpose`, `tls_required`, `bad_certificate`,
-        /// `wrong_identity`, `key_revoked`.
+        /// `wrong_identity` or `key_revoked`.
         code: String,
-        /// For a person.
+        /// A human-readable explanation.
         message: String,
     },
     /// The connection broke.
     #[error("the connection broke during the hello: {0}")]
     Io(#[from] io::Error),
-    /// The other end is silent.
+    /// The handshake did not finish within [`HANDSHAKE_TIMEOUT`].
     #[error("no hello within {} s: is the other end a Mooncake process?", HANDSHAKE_TIMEOUT.as_secs())]
     TimedOut,
 }
@@ -216,7 +218,7 @@ pub async fn admit(
     .await
 }
 
-/// The opener's side. The stream is ready for its protocol afterwards.
+/// Performs the connecting end's side of the handshake. Afterwards, the stream is ready for its protocol.
 pub async fn connect<S>(
     stream: &mut S,
     config: &HelloConfig,
@@ -228,7 +230,7 @@ where
     timed(connect_inner(stream, config, purpose, None)).await
 }
 
-/// The acceptor's side; `allowed` are the purposes this port serves.
+/// Performs the accepting end's side of the handshake. `allowed` lists the purposes that this port serves.
 pub async fn accept<S>(
     stream: &mut S,
     config: &HelloConfig,
@@ -367,7 +369,7 @@ where
     ))
 }
 
-/// What the other end is told.
+/// The refusal to send to the other end, if the error is a refusal.
 fn wire_refusal(error: &HelloError) -> Option<pb::Refusal> {
     match error {
         HelloError::Refused { code, message } => Some(pb::Refusal {
@@ -439,7 +441,8 @@ fn judge(
     }
 }
 
-/// Refuses a program that is older than 0.6.0. All of them offer the same protocol version as 0.6.0.
+/// Refuses a program that is older than 0.6.0. This checks the release name, because those programs offer the same
+/// protocol version as 0.6.0.
 fn check_release(version: u32, identity: Option<&pb::Identity>) -> Result<(), HelloError> {
     let software = identity.map_or("", |identity| &identity.software);
     if version > PROTOCOL_VERSION_MIN || software.ends_with(" 0.6.0") {
@@ -462,7 +465,7 @@ fn wrong_cluster(a: &str, b: &str) -> HelloError {
     refused("wrong_cluster", message)
 }
 
-/// The beginning of what a stranger says: neither an answer nor a log line may grow with it.
+/// Truncates text from an unauthenticated peer, so that it cannot inflate a response or a log line.
 fn cut(text: &str) -> &str {
     match text.char_indices().nth(MAX_SHOWN_CHARS) {
         Some((end, _)) => &text[..end],
@@ -526,7 +529,7 @@ fn verify(secret: &[u8], role: &[u8], transcript: &[u8], proof: &[u8]) -> Result
     })
 }
 
-/// Sends a message and gives its frame.
+/// Sends a message, and returns the bytes of its frame for the transcript.
 async fn write<S: AsyncWrite + Unpin>(stream: &mut S, message: &impl Message) -> Result<Vec<u8>, HelloError> {
     let body = message.encode_to_vec();
     if body.len() > MAX_MESSAGE_BYTES as usize {
@@ -543,7 +546,7 @@ async fn write<S: AsyncWrite + Unpin>(stream: &mut S, message: &impl Message) ->
     Ok(frame)
 }
 
-/// Receives a message and gives its frame too.
+/// Receives a message, and returns it with the bytes of its frame for the transcript.
 async fn read<M: Message + Default>(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<(M, Vec<u8>), HelloError> {

@@ -43,7 +43,7 @@ fn code<T: std::fmt::Debug>(r: Result<T, HelloError>) -> String {
 }
 
 #[tokio::test]
-async fn same_cluster_with_and_without_secret() {
+async fn handshake_within_one_cluster_succeeds_with_and_without_a_secret() {
     for secret in [None, Some(SECRET)] {
         let (c, s) = shake(
             config("a", secret),
@@ -66,7 +66,7 @@ async fn same_cluster_with_and_without_secret() {
 }
 
 #[tokio::test]
-async fn both_ends_learn_why() {
+async fn cluster_or_secret_mismatch_is_refused_with_its_code() {
     let other = Some("another-secret-0123456789");
     for (client, server, want) in [
         (config("a", None), config("b", None), "wrong_cluster"),
@@ -80,15 +80,15 @@ async fn both_ends_learn_why() {
         let (c, s) = shake(client, server).await;
         assert_eq!((code(c).as_str(), code(s).as_str()), (want, want));
     }
-    // The opener finds out first and hangs up.
+    // With different secrets, the connecting end notices first and closes the connection.
     let (c, s) = shake(config("a", other), config("a", Some(SECRET))).await;
     assert_eq!(code(c), "wrong_secret");
     assert!(s.is_err());
 }
 
-/// An opener that skips the check of the server's proof still cannot get in.
+/// A connecting end that skips the check of the server's proof is still refused.
 #[tokio::test]
-async fn an_opener_without_the_secret_is_refused_by_the_acceptor() {
+async fn acceptor_refuses_a_peer_that_does_not_know_the_secret() {
     let (mut a, mut b) = tokio::io::duplex(1 << 16);
     let server = config("a", Some(SECRET));
     let cheat = async {
@@ -106,7 +106,7 @@ async fn an_opener_without_the_secret_is_refused_by_the_acceptor() {
         write(&mut a, &hello).await.unwrap();
         let (_, _): (pb::ServerHello, _) = read(&mut a).await.unwrap();
         let (theirs, _): (pb::Proof, _) = read(&mut a).await.unwrap();
-        // The server's own proof, reflected, must not do.
+        // Send the server's own proof back to it, which it must not accept.
         write(&mut a, &theirs).await.unwrap();
         let (verdict, _): (pb::Verdict, _) = read(&mut a).await.unwrap();
         verdict.refusal.unwrap().code
@@ -117,7 +117,7 @@ async fn an_opener_without_the_secret_is_refused_by_the_acceptor() {
 }
 
 #[tokio::test]
-async fn a_port_serves_only_its_purposes() {
+async fn port_refuses_a_connection_for_a_purpose_that_it_does_not_serve() {
     let (mut a, mut b) = tokio::io::duplex(1 << 16);
     let c = config("a", None);
     let (c, s) = tokio::join!(
@@ -131,7 +131,7 @@ async fn a_port_serves_only_its_purposes() {
 }
 
 #[tokio::test]
-async fn strangers_and_newer_versions_are_told_so() {
+async fn foreign_protocol_and_newer_version_are_refused_with_their_codes() {
     let (mut a, mut b) = tokio::io::duplex(1 << 16);
     a.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     assert_eq!(
@@ -192,14 +192,14 @@ async fn releases_before_0_6_0_are_refused_in_both_directions() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn silence_ends() {
+async fn handshake_times_out_if_the_peer_is_silent() {
     let (_a, mut b) = tokio::io::duplex(64);
     let got = accept(&mut b, &config("a", None), &[Purpose::Raft]).await;
     std::assert_matches!(got, Err(HelloError::TimedOut));
 }
 
 #[test]
-fn beyond_loopback_needs_a_secret() {
+fn listening_beyond_loopback_needs_a_secret() {
     let far = "0.0.0.0:50052".parse().unwrap();
     let near = "[::1]:50052".parse().unwrap();
     let secret = Secret::new(SECRET.as_bytes()).unwrap();
@@ -213,9 +213,9 @@ fn beyond_loopback_needs_a_secret() {
     assert!(Secret::new(b"short").is_err());
 }
 
-/// A later version's fields are covered by the proofs of both ends, also of the one that does not know them.
+/// Both proofs cover the fields that a later version adds, even at the end that does not know those fields.
 #[tokio::test]
-async fn unknown_fields_are_proven_too() {
+async fn proofs_cover_unknown_handshake_fields() {
     let (mut a, mut b) = tokio::io::duplex(1 << 16);
     let config = config("a", Some(SECRET));
     let later = async {
@@ -250,7 +250,7 @@ async fn unknown_fields_are_proven_too() {
 }
 
 #[tokio::test]
-async fn a_long_name_is_refused_and_not_repeated() {
+async fn refusal_truncates_a_long_cluster_id() {
     let long = "x".repeat(3500);
     let (c, s) = shake(config(&long, None), config("a", None)).await;
     for end in [c, s] {

@@ -19,8 +19,9 @@ impl Arrival {
     pub(super) fn of_latest_data(socket: &TcpStream) -> Self {
         let mut info = MaybeUninit::<libc::tcp_info>::zeroed();
         let mut len = size_of_val(&info) as libc::socklen_t;
-        // SAFETY: the kernel writes at most `len` bytes into `info`. The structure holds only integers, so it is valid
-        // even if the call fails and leaves it zeroed.
+        // SAFETY: the borrowed `socket` keeps `fd` open. `info` and `len` are locals, and the kernel writes at most
+        // `len` bytes into `info`. The structure holds only integers, so it is valid even if the call fails and leaves
+        // it zeroed.
         let info = unsafe {
             let (fd, to) = (socket.as_raw_fd(), info.as_mut_ptr().cast());
             libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, to, &raw mut len);
@@ -51,8 +52,8 @@ impl ArrivalClock {
         self.latest.subscribe()
     }
 
-    /// The arrival of the request that the next read would start, if it would start one. It is taken before the read,
-    /// because reading makes room for the rest of a large body, which then arrives immediately.
+    /// The arrival time of the request that the next read would start, or `None` in the middle of a request. Call this
+    /// before the read: reading frees buffer space, so more of a large body arrives and updates the socket's time.
     pub(super) fn before_read(&self, socket: &TcpStream) -> Option<Arrival> {
         self.is_between_requests.then(|| Arrival::of_latest_data(socket))
     }

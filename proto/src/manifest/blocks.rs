@@ -1,12 +1,12 @@
-//! The arithmetic of blocks, and the root over their digests.
+//! How a model version's files are divided into blocks, and the root digest over those blocks' digests.
 
 use super::{BLOCK_SIZE_RANGE, Manifest};
 use crate::digest::{Algorithm, Digest};
 
-/// About how many blocks an artifact is cut into, where its size allows.
+/// The target number of blocks per model version, as far as the limits on the block size allow.
 const BLOCKS_WANTED: u64 = 2000;
 
-/// The block size for an artifact of `total_size_bytes`: a power of two between 256 KiB and 4 MiB.
+/// The block size for a model version of `total_size_bytes`: a power of two between 256 KiB and 4 MiB.
 pub fn block_size_for(total_size_bytes: u64) -> u32 {
     let (min, max) = BLOCK_SIZE_RANGE.into_inner();
     let wanted = total_size_bytes
@@ -15,31 +15,31 @@ pub fn block_size_for(total_size_bytes: u64) -> u32 {
     (wanted as u32).next_power_of_two()
 }
 
-/// Where one block lies.
+/// The position of one block within a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockRange {
     /// Index into [`Manifest::files`].
     pub file: usize,
     /// Offset within the file, in bytes.
     pub offset: u64,
-    /// Length in bytes: the block size, less at the end of a file.
+    /// The length in bytes. It equals the block size, except for the last block of a file.
     pub len: u32,
 }
 
-/// The blocks of one manifest: numbered through all files, in file order.
+/// The blocks of one manifest, numbered consecutively across all files in the manifest's order.
 #[derive(Clone, Debug)]
 pub struct BlockMap {
     block_size: u32,
     sizes: Vec<u64>,
-    /// First block of each file; one more entry with the total.
+    /// The number of each file's first block, followed by the total number of blocks.
     first: Vec<u32>,
 }
 
 impl BlockMap {
-    /// For `manifest` in blocks of `block_size` bytes.
+    /// Divides the files of `manifest` into blocks of `block_size` bytes.
     ///
     /// # Panics
-    /// If the block size is not a power of two (orders and files are checked before they get here).
+    /// If the block size is not a power of two. Block sizes from task assignments and stored files are checked earlier.
     pub fn new(manifest: &Manifest, block_size: u32) -> Self {
         assert!(
             block_size.is_power_of_two(),
@@ -85,7 +85,8 @@ impl BlockMap {
         if block >= self.len() {
             return None;
         }
-        // The last file whose first block is <= block; empty files share a first block, the last one wins.
+        // Find the last file whose first block is <= `block`. That skips empty files, which share their first block
+        // with the next file.
         let file = self.first.partition_point(|&f| f <= block) - 1;
         let offset = u64::from(block - self.first[file]) * u64::from(self.block_size);
         let len = (self.sizes[file] - offset).min(self.block_size.into()) as u32;
@@ -108,8 +109,8 @@ impl BlockMap {
     }
 }
 
-/// The root that a seal commits: `H(domain, algorithm, block size, manifest digest, block digests)`, each
-/// part of fixed or prefixed length, under the same algorithm as the blocks.
+/// The root digest that a seal commits: `H(domain, algorithm, block size, manifest digest, block digests)`. `H` is the
+/// blocks' algorithm, and each part has a fixed or prefixed length.
 pub fn root(algorithm: Algorithm, block_size: u32, manifest: &Digest, blocks: &[Digest]) -> Digest {
     let mut hasher = algorithm.hasher();
     hasher.update(b"mooncake-distribution root v1\0");

@@ -22,7 +22,7 @@ pub enum Checksum {
 pub enum HubHash {
     /// A git blob id: the SHA-1 of `blob <size>\0<content>`.
     GitSha1,
-    /// The same in a repository with git's SHA-256 object format.
+    /// A git blob id in a repository that uses git's SHA-256 object format.
     GitSha256,
     /// The root of a hash tree over the file's content-defined chunks.
     Xet,
@@ -45,7 +45,7 @@ impl HubHash {
         self.of_empty_file().len()
     }
 
-    /// Whether programs of 0.7.0 take it for text that they cannot verify.
+    /// Whether this kind is unknown to 0.7.0 programs, which treat it as text that they cannot verify.
     pub fn is_new(self) -> bool {
         self != Self::GitSha1
     }
@@ -98,9 +98,10 @@ impl Checksum {
         self.after("").filter(|_| !is_known).map(str::trim)
     }
 
-    /// What stands for [`Self::is_unknown_digest`] at cluster version 22: a label, or the length of a digest.
+    /// The rule that cluster version 22 uses instead of [`Self::is_unknown_digest`]: the text has an algorithm label,
+    /// or is as long as a digest.
     pub fn looks_like_unknown_digest(&self) -> bool {
-        /// An MD5 in hex.
+        /// The length of an MD5 in hex.
         const SHORTEST_DIGEST_CHARS: usize = 32;
         let Some(text) = self.unchecked_text() else {
             return self.is_new_kind();
@@ -183,7 +184,7 @@ impl Checksum {
     }
 }
 
-/// Whether `text` names SHA-256, and the word where the digits belong.
+/// Returns whether `text` has a SHA-256 label, and the part of it that should be the hex digits.
 fn split_label(text: &str) -> (bool, &str) {
     // sha256sum starts a line with a backslash if it escaped the file name.
     let text = text.trim_matches(|c: char| c.is_whitespace() || "\u{feff}\"'\\".contains(c));
@@ -219,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spellings_are_understood_and_keep_their_stored_form() {
+    fn sha256_spellings_are_parsed_and_stored_verbatim() {
         let digest = Digest::sha256(b"x");
         for form in [
             "SHA256:@",
@@ -247,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_listed_placeholders_are_no_unknown_digest() {
+    fn unrecognized_checksum_is_an_unknown_digest_unless_it_is_a_placeholder() {
         let is_unknown = |text: &str| Checksum::parse(text).is_unknown_digest();
         for text in [
             "n03x6A==",
@@ -298,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn near_misses_differ_from_placeholders_and_other_algorithms() {
+    fn mistyped_digests_are_near_misses_but_placeholders_and_other_hashes_are_not() {
         let parse = |form: &str| Checksum::parse(&form.replace('@', &"a".repeat(63)));
         for form in [
             "@",

@@ -1,41 +1,41 @@
-//! Whether the object ids of different files are distinct, in memory and time that follow the size of the
-//! request, not the number of ids it asks for: patterns are compared in arithmetic and never counted out.
+//! Checks that different files have distinct object ids. Time and memory are proportional to the size of the request,
+//! not to the number of ids that it describes, because patterns are compared arithmetically and never expanded.
 //!
-//! It rests on what [`ObjectIds`] makes of ids: a pattern's number is the last group of digits of the id, all of
-//! it. So an id has one shape (what stands before that group, behind it, and the group's length), and two ids are
-//! the same if and only if shape and number are.
+//! This relies on a property of [`ObjectIds`]: a pattern's number is the whole last group of digits in the id. So each
+//! id has exactly one shape, which is the text before that group, the text after it, and the group's length. Two ids
+//! are equal if and only if their shapes and numbers are.
 
 use super::ObjectIds;
 use std::collections::{HashMap, hash_map::Entry};
 
-/// Ids of one file that another file has too.
+/// A run of object ids that two files have in common.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Clash {
-    /// The later one of the two files.
+    /// The index of the later of the two files.
     pub file: usize,
-    /// The first of its chunks whose id the other has.
+    /// The first chunk of `file` whose id the other file also has.
     pub chunk: u64,
-    /// The other file.
+    /// The index of the earlier file.
     pub owner: usize,
-    /// How many of its ids the other has, from this one on.
+    /// The number of consecutive shared ids, starting at `chunk`.
     pub count: u64,
 }
 
-/// Before the number, behind it, and how many digits it has.
+/// The text before an id's number, the text after it, and the number's count of digits.
 type Shape<'a> = (&'a str, &'a str, usize);
 
-/// Numbers of one shape, both ends included.
+/// An inclusive range of id numbers that have the same shape.
 #[derive(Clone, Copy)]
 struct Run {
     first: u64,
     last: u64,
     file: usize,
-    /// The number of this file's chunk 0.
+    /// The number in the id of the file's chunk 0.
     origin: u64,
 }
 
-/// All clashes of ids between files, by file. One whose ids meet several other files' is named for one of them at
-/// least; ids that occur twice within one file are no business of this.
+/// Finds the ids that files share, sorted by file. A file that shares ids with several others is reported with at least
+/// one of them. Duplicates within one file are not reported.
 pub(super) fn clashes(files: &[&ObjectIds]) -> Vec<Clash> {
     let mut shapes: HashMap<Shape<'_>, Vec<Run>> = HashMap::new();
     for (file, ids) in files.iter().enumerate() {
@@ -66,7 +66,7 @@ pub(super) fn clashes(files: &[&ObjectIds]) -> Vec<Clash> {
         among(runs, &mut out);
     }
 
-    // Listed ids against each other and against the patterns.
+    // Compare the explicitly listed ids with each other and with the patterns.
     let mut owners: HashMap<&str, usize> = HashMap::new();
     for (file, ids) in files.iter().enumerate() {
         let ObjectIds::List(list) = ids else { continue };
@@ -103,7 +103,8 @@ pub(super) fn clashes(files: &[&ObjectIds]) -> Vec<Clash> {
     out
 }
 
-/// The numbers `first..=last` by how many digits they have when they are padded to `width`.
+/// Splits `first..=last` into ranges whose numbers have equally many digits when padded to `width`. Yields (digits,
+/// first, last).
 fn by_length(first: u64, last: u64, width: usize) -> impl Iterator<Item = (usize, u64, u64)> {
     let mut digits = width.max(1);
     let mut from = Some(first);
@@ -125,8 +126,8 @@ fn by_length(first: u64, last: u64, width: usize) -> impl Iterator<Item = (usize
     })
 }
 
-/// Sorts the runs of one shape and reports those that meet one that begins before them. Afterwards each run's
-/// `last` and `file` are those of the run that reaches furthest up to here: what [`holder`] needs.
+/// Sorts the runs of one shape, and reports each run that overlaps an earlier one. Afterwards, each run's `last` and
+/// `file` are those of the furthest-reaching run so far, which [`holder`] relies on.
 fn among(runs: &mut [Run], out: &mut Vec<Clash>) {
     runs.sort_unstable_by_key(|run| (run.first, run.file));
     let mut furthest: Option<Run> = None;
@@ -153,14 +154,14 @@ fn among(runs: &mut [Run], out: &mut Vec<Clash>) {
     }
 }
 
-/// The run with this number, among those that [`among`] prepared.
+/// The run that contains `number`. [`among`] must have prepared `runs`.
 fn holder(runs: &[Run], number: u64) -> Option<Run> {
     let behind = runs.partition_point(|run| run.first <= number);
     let run = runs.get(behind.checked_sub(1)?)?;
     (number <= run.last).then_some(*run)
 }
 
-/// The shape and the number of an id; `None` where no pattern can have it.
+/// Splits an id into its shape and its number. `None` if no pattern can produce the id.
 fn shape_of(id: &str) -> Option<(Shape<'_>, u64)> {
     let is_digit = |c: char| c.is_ascii_digit();
     let end = id.rfind(is_digit)? + 1;
@@ -175,7 +176,7 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::BTreeSet;
 
-    /// A pattern or a list, with heads, tails and widths that often meet.
+    /// Generates a pattern or a list, from so few heads, tails and widths that ids often collide.
     fn ids() -> impl Strategy<Value = ObjectIds> {
         let list = prop::collection::vec("[ab]?/?[019]{1,3}[ab]?", 1..5).prop_map(|mut list| {
             let mut seen = BTreeSet::new();
@@ -199,7 +200,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(2000))]
 
         #[test]
-        fn as_if_they_were_counted_out(files in prop::collection::vec(ids(), 2..5)) {
+        fn clashes_agree_with_a_comparison_of_the_expanded_ids(files in prop::collection::vec(ids(), 2..5)) {
             let all: Vec<BTreeSet<String>> =
                 files.iter().map(|ids| ids.iter().map(|id| id.into_owned()).collect()).collect();
             let found = clashes(&files.iter().collect::<Vec<_>>());
@@ -220,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_numbers_do_not_overflow() {
+    fn id_numbers_near_u64_max_do_not_overflow() {
         let edge = ObjectIds::Pattern {
             head: "a".into(),
             first: 999_999_999_999_999_999,

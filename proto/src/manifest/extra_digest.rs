@@ -19,7 +19,7 @@ pub enum FileHash {
     Sha512,
 }
 
-/// Each function from the weakest, its size in bytes, and its names.
+/// Each hash function, weakest first, with its digest size in bytes and its accepted names.
 const HASHES: [(FileHash, usize, &[&str]); 4] = [
     (FileHash::Md5, 16, &["md5", "content-md5"]),
     (FileHash::Sha1, 20, &["sha1", "sha-1", "sha_1"]),
@@ -42,7 +42,8 @@ pub struct ExtraDigest {
     pub hash: FileHash,
     /// The value in lower-case hex.
     pub hex: String,
-    /// The text names the algorithm. Up to 0.6.0, a file could be sealed although it contradicted one that does not.
+    /// Whether the text names the algorithm. Up to 0.6.0, a file could be sealed although it did not match an unlabeled
+    /// digest.
     pub is_labeled: bool,
 }
 
@@ -93,7 +94,7 @@ fn to_hex(value: &str) -> Option<String> {
     let bytes = BASE64_STANDARD_NO_PAD
         .decode(value)
         .or_else(|_| BASE64_URL_SAFE_NO_PAD.decode(value));
-    // Some tools encode a shorter digest's hex digits instead of its bytes.
+    // Reject base64 that decodes to hex digits: some tools encode a shorter digest's hex text instead of its bytes.
     let bytes = bytes
         .ok()
         .filter(|bytes| !bytes.iter().all(u8::is_ascii_hexdigit));
@@ -113,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn every_label_takes_hex_and_base64() {
+    fn every_label_form_accepts_hex_and_base64_values() {
         for form in [
             "md5:@",
             " MD5 = @\n",
@@ -140,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn only_base64_sha256_needs_no_label() {
+    fn unlabeled_digest_is_accepted_only_as_base64_sha256() {
         for label in ["", "sha256-"] {
             let expected = (FileHash::Sha256, SHA256.into(), !label.is_empty());
             assert_eq!(parse(&format!("{label}{SHA256_BASE64}")), Some(expected));

@@ -1,9 +1,10 @@
-//! What is wrong with a request, in bounded memory.
+//! Collects the validation errors of a request, in bounded memory.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Most faults named in one answer; the rest is counted. Keeps the answer to a broken 64 MiB body small.
+/// The maximum number of validation errors listed in one response. The rest are only counted, so that the response to a
+/// broken 64 MiB body stays small.
 pub(crate) const MAX_FAULTS: usize = 100;
 
 /// One fault of a request.
@@ -17,7 +18,7 @@ pub struct Fault {
     pub detail: String,
 }
 
-/// The faults of one request: the first [`MAX_FAULTS`] in full, the others as their number.
+/// The validation errors of one request. The first [`MAX_FAULTS`] are stored, and the others are only counted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Faults {
     listed: Vec<Fault>,
@@ -25,7 +26,7 @@ pub struct Faults {
 }
 
 impl Faults {
-    /// Adds one.
+    /// Adds a validation error for the field at the JSON pointer `pointer`.
     pub fn push(&mut self, pointer: impl Into<String>, code: &str, detail: impl Into<String>) {
         self.count += 1;
         if self.listed.len() < MAX_FAULTS {
@@ -37,29 +38,29 @@ impl Faults {
         }
     }
 
-    /// Counts `more` that nobody needs the text of: look at [`Faults::is_full`] before.
+    /// Counts `more` errors without storing their text. Call this only if [`Faults::is_full`] is true.
     pub(crate) fn count_more(&mut self, more: usize) {
         self.count += more;
     }
 
-    /// Whether a further one would only be counted.
+    /// Whether a further error would only be counted, and not stored.
     pub fn is_full(&self) -> bool {
         self.listed.len() >= MAX_FAULTS
     }
 
-    /// Whether there is none.
+    /// Whether there are no errors.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Takes in those of `other`, behind these.
+    /// Appends the errors of `other`.
     pub fn append(&mut self, other: Self) {
         let room = MAX_FAULTS.saturating_sub(self.listed.len());
         self.listed.extend(other.listed.into_iter().take(room));
         self.count += other.count;
     }
 
-    /// For the answer: those named, and where there are more, a last entry with their number.
+    /// The list for a response: the stored errors and, if there were more, a final entry that says how many.
     pub fn into_vec(self) -> Vec<Fault> {
         let Self { mut listed, count } = self;
         let more = count - listed.len();
@@ -79,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_listed_is_counted_once() {
+    fn errors_beyond_the_limit_are_counted_in_one_final_entry() {
         let many = |n: usize| {
             let mut faults = Faults::default();
             (0..n).for_each(|i| faults.push(format!("/{i}"), "x", "y"));

@@ -1,13 +1,13 @@
-//! One model version: files, their chunks (the RFC's objects) and the blocks in which bytes move.
+//! The manifest of a model version: its files, their chunks (the RFC's objects), and the blocks that nodes transfer.
 //!
-//! A *chunk* is a range of a file whose size the caller chooses; it has an object id. A *block* is the unit
-//! of transfer and of checking: every file is cut into blocks of one power-of-two size per artifact, without
-//! regard to chunks; a chunk is held when every block that overlaps it is held. Chunks and blocks never span
-//! files, and empty files have neither.
+//! A *chunk* is a range of a file, with an object id and a size that the caller chooses. A *block* is the unit of
+//! transfer and verification. All files of a model version are divided into blocks of one power-of-two size, regardless
+//! of chunks. A node has a chunk when it has every block that overlaps the chunk. Chunks and blocks never span files,
+//! and empty files have neither.
 //!
-//! Guaranteed: a [`Manifest`] that came out of [`validate()`] or of [`Manifest::decode`] of such a manifest's
-//! bytes satisfies every rule of [`validate()`]. Not guaranteed: that the source really has these sizes or
-//! checksums; the seed finds that out.
+//! A [`Manifest`] that [`validate()`] returned satisfies every validation rule, also after it is encoded and read back
+//! with [`Manifest::decode`]. That does not guarantee that the source has these sizes or checksums, which the seed
+//! checks.
 
 mod blocks;
 mod checksum;
@@ -35,20 +35,20 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 
-/// Most chunks in one manifest.
+/// The maximum number of chunks in one manifest.
 pub const MAX_CHUNKS: u64 = 1 << 20;
-/// Most blocks in one artifact: bounds every block map (128 KiB of bits) and digest list (32 MiB).
+/// The maximum number of blocks in one model version. It bounds every block bitmap (128 KiB) and digest list (32 MiB).
 pub const MAX_BLOCKS: u64 = 1 << 20;
-/// Most files in one manifest.
+/// The maximum number of files in one manifest.
 pub const MAX_FILES: usize = 1 << 18;
-/// Most target nodes of one job.
+/// The maximum number of target nodes of one job.
 pub const MAX_TARGETS: usize = 4096;
-/// Longest target ids of one job together, in bytes: with all else keeps the create command below
+/// The maximum total size of one job's target ids. It keeps the command that creates the job below
 /// [`crate::MAX_COMMAND_BYTES`].
 pub const MAX_TARGETS_BYTES: usize = 256 << 10;
-/// Priorities that a job can have; 0 where none is asked for.
+/// The priorities that a job can have. The default is 0.
 pub const PRIORITY_RANGE: std::ops::RangeInclusive<i8> = -10..=10;
-/// Longest relative path, in bytes (Linux's `PATH_MAX` less room for the root folder).
+/// The maximum length of a file's relative path in bytes: Linux's `PATH_MAX`, less space for the store's directory.
 pub(crate) const MAX_PATH_BYTES: usize = 3072;
 /// Longest path component, in bytes (`NAME_MAX`).
 pub(crate) const MAX_PATH_COMPONENT_BYTES: usize = 255;
@@ -58,18 +58,18 @@ pub const MAX_OBJECT_ID_BYTES: usize = 1024;
 pub const MAX_URL_BYTES: usize = 8192;
 /// The path of a model's OpenSSF signature.
 pub const SIGNATURE_FILE: &str = "model.sig";
-/// Starts the source of a detached signature. The signature follows in base64.
+/// The prefix of the source of a detached signature. The signature follows in base64.
 pub const INLINE_SOURCE: &str = "data:application/json;base64,";
-/// Largest detached signature, in bytes: about 1,000 files.
+/// The maximum size of a detached signature in bytes, which is enough for about 1,000 files.
 pub const MAX_DETACHED_SIGNATURE_BYTES: usize = 256 << 10;
 /// Largest HTTP request body, in bytes.
 pub const MAX_BODY_BYTES: usize = 64 << 20;
 /// Smallest and largest block, in bytes.
 pub const BLOCK_SIZE_RANGE: std::ops::RangeInclusive<u32> = 256 << 10..=4 << 20;
 
-/// Version byte of [`Manifest::encode`]. Frozen: it is in the Raft log and on nodes' disks.
+/// The version byte of [`Manifest::encode`]. It must never change, because the Raft log and nodes' disks store it.
 const MANIFEST_VERSION: u8 = 1;
-/// Version byte of [`Sources::encode`]. Frozen like the above.
+/// The version byte of [`Sources::encode`]. It is stored too, so it must never change.
 const SOURCES_VERSION: u8 = 1;
 
 /// A validated model version. Its identity ([`Manifest::digest`]) excludes where it is downloaded from.
@@ -81,18 +81,18 @@ pub struct Manifest {
     pub file_manifest_version: String,
     /// Sum of all files' sizes.
     pub total_size_bytes: u64,
-    /// In the caller's order.
+    /// The files, in the caller's order.
     pub files: Vec<ManifestFile>,
 }
 
 /// One file of a [`Manifest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManifestFile {
-    /// Relative, `/`-separated, without empty, `.` or `..` components.
+    /// The file's relative path. It is separated by `/`, and has no empty, `.` or `..` components.
     pub path: String,
-    /// Exact size.
+    /// The file's exact size.
     pub size_bytes: u64,
-    /// What the caller declared.
+    /// The checksum that the caller declared.
     pub checksum: Checksum,
     /// The caller's `artifact.artifact_key`, kept as given. A listing records the file's modification time here.
     pub artifact_key: String,
@@ -156,7 +156,7 @@ impl Manifest {
             .filter_map(|file| ExtraDigest::of(&file.checksum))
     }
 
-    /// Whether there is any of the [`Self::extra_digests`].
+    /// Whether [`Self::extra_digests`] yields anything.
     pub fn has_extra_digests(&self) -> bool {
         self.extra_digests().next().is_some()
     }
@@ -170,13 +170,13 @@ impl Manifest {
     }
 }
 
-/// Where the seed reads each file: parallel to [`Manifest::files`]; empty files may have an empty entry.
-/// Entries may be signed URLs: never show or log one without redaction.
+/// The location from which the seed reads each file, in the order of [`Manifest::files`]. An empty file may have an
+/// empty entry. Entries may be signed URLs, so never show or log one without redaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sources(pub Vec<String>);
 
 impl Sources {
-    /// What is stored and sent.
+    /// The encoding that is stored and sent.
     pub fn encode(&self) -> Vec<u8> {
         codec::encode(SOURCES_VERSION, self)
     }
@@ -186,12 +186,12 @@ impl Sources {
         codec::decode(SOURCES_VERSION, bytes)
     }
 
-    /// Whether a file's source names a place outside the cluster.
+    /// Whether a file's source is a location outside the cluster, rather than empty or inline data.
     pub fn is_place(source: &str) -> bool {
         !source.is_empty() && !source.starts_with(INLINE_SOURCE)
     }
 
-    /// The first source in an encoded list that [names a place](Self::is_place). The rest is not decoded.
+    /// The first source in an encoded list that [is a location](Self::is_place). The rest is not decoded.
     pub fn first(encoded: &[u8]) -> Option<&str> {
         let (count, mut rest) =
             postcard::take_from_bytes::<usize>(encoded.strip_prefix(&[SOURCES_VERSION])?).ok()?;
@@ -206,14 +206,15 @@ impl Sources {
     }
 }
 
-/// What proves an artifact's content: committed once, after every declared checksum held on the seed.
+/// The digest that proves a model version's content. It is committed once, after the seed has verified every declared
+/// checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seal {
     /// The block size of the digest list.
     pub block_size_bytes: u32,
     /// The algorithm of the digest list and of the root.
     pub algorithm: Algorithm,
-    /// See [`root`].
+    /// The root digest over all block digests. See [`root`].
     pub root: Digest,
 }
 

@@ -9,23 +9,23 @@ use std::{borrow::Cow, fmt::Write};
 pub enum ObjectIds {
     /// `{head}{number}{tail}`, number = `first + chunk`, zero-padded to `width` digits.
     Pattern {
-        /// Before the number.
+        /// The text before the number.
         head: String,
         /// The number of chunk 0.
         first: u64,
-        /// Least number of digits.
+        /// The minimum number of digits.
         width: u8,
-        /// After the number.
+        /// The text after the number.
         tail: String,
-        /// How many ids.
+        /// The number of ids.
         count: u64,
     },
-    /// As given.
+    /// The ids as the caller listed them.
     List(Vec<String>),
 }
 
 impl ObjectIds {
-    /// `{prefix}/chunk-000`, `-001`, …: the ids derived where a manifest names none.
+    /// The default ids of a file whose manifest lists none: `{prefix}/chunk-000`, `{prefix}/chunk-001` and so on.
     pub fn derived(prefix: &str, count: u64) -> Self {
         let width = count.saturating_sub(1).to_string().len().max(3) as u8;
         Self::Pattern {
@@ -68,7 +68,7 @@ impl ObjectIds {
         follows.then_some(pattern)
     }
 
-    /// How many ids.
+    /// The number of ids.
     pub fn len(&self) -> u64 {
         match self {
             Self::Pattern { count, .. } => *count,
@@ -76,7 +76,7 @@ impl ObjectIds {
         }
     }
 
-    /// Whether there is none.
+    /// Whether there are no ids.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_are_found() {
+    fn only_consecutively_numbered_ids_are_stored_as_a_pattern() {
         for list in [
             &["m/r/chunk-000", "m/r/chunk-001"][..],
             &["a9", "a10"],
@@ -160,7 +160,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn kept_as_given(list in prop::collection::vec("[ab0-9/é-]{0,6}", 0..6)) {
+        fn any_id_list_is_returned_unchanged_and_searchable(list in prop::collection::vec("[ab0-9/é-]{0,6}", 0..6)) {
             let kept = ObjectIds::from_list(list.clone());
             prop_assert_eq!(kept.iter().map(Cow::into_owned).collect::<Vec<_>>(), list.clone());
             for id in &list {
@@ -171,7 +171,7 @@ mod tests {
         }
 
         #[test]
-        fn counting_ids_are_patterns(head in "[a-z/]{0,8}", first in 0u64..2000, count in 1u64..50, width in 1usize..8, tail in "[a-z.]{0,4}") {
+        fn any_consecutively_numbered_ids_become_a_pattern(head in "[a-z/]{0,8}", first in 0u64..2000, count in 1u64..50, width in 1usize..8, tail in "[a-z.]{0,4}") {
             let list: Vec<_> = (first..first + count).map(|n| format!("{head}{n:0width$}{tail}")).collect();
             let kept = ObjectIds::from_list(list.clone());
             let is_pattern = matches!(kept, ObjectIds::Pattern { .. });

@@ -1,5 +1,5 @@
-//! Validation through its front door: the RFC's example, one fault at a time, all at once; then the chunk
-//! and block arithmetic against a naive model.
+//! Tests of validation through its public interface, on variations of the RFC's example request. The `arithmetic`
+//! module compares the chunk and block arithmetic with a naive model.
 
 use super::*;
 use serde_json::{Value, json};
@@ -19,7 +19,8 @@ fn run_with(body: Value, options: ValidateOptions) -> Result<ValidJob, Vec<Fault
     validate(serde_json::from_value(body).unwrap(), options)
 }
 
-/// Changes the member at `pointer` (`None` removes it) and returns the faults as `pointer code`.
+/// Sets each field of the RFC's example at a JSON pointer, or removes it for `None`. Returns the validation errors as
+/// `pointer code`.
 fn faults_of(changes: &[(&str, Option<Value>)]) -> Vec<String> {
     let mut body = rfc();
     for (pointer, value) in changes {
@@ -48,7 +49,7 @@ fn faults_of(changes: &[(&str, Option<Value>)]) -> Vec<String> {
 const FILE: &str = "/manifest/files/0";
 
 #[test]
-fn the_rfc_example_is_valid_and_warned_about() {
+fn rfc_example_is_valid_with_a_checksum_warning() {
     let job = run(rfc()).unwrap();
     assert_eq!(
         job.job_id.as_ref().unwrap().as_str(),
@@ -74,7 +75,7 @@ fn the_rfc_example_is_valid_and_warned_about() {
         warnings,
         [("checksum_not_checked", Some("/manifest/files/0/checksum"))]
     );
-    // Frozen: this digest is the artifact's identity in the Raft log and on disks.
+    // This digest must never change, because it identifies the model version in the Raft log and on disks.
     assert_eq!(
         job.manifest.digest().to_string(),
         include_str!("../../tests/data/rfc_example.manifest.sha256").trim(),
@@ -94,7 +95,7 @@ fn the_rfc_example_is_valid_and_warned_about() {
 }
 
 #[test]
-fn one_fault_at_a_time() {
+fn each_invalid_field_gives_its_own_validation_error() {
     let f = |member: &str| format!("{FILE}/{member}");
     let table: Vec<(String, Option<Value>, Vec<String>)> = vec![
         (
@@ -281,7 +282,7 @@ fn one_fault_at_a_time() {
 }
 
 #[test]
-fn an_empty_request_names_every_member() {
+fn empty_model_and_manifest_report_every_missing_field() {
     let got = faults_of(&[("/model", Some(json!({}))), ("/manifest", Some(json!({})))]);
     for pointer in [
         "/model/model_id",
@@ -299,7 +300,7 @@ fn an_empty_request_names_every_member() {
 }
 
 #[test]
-fn derived_ids_fit_their_limit() {
+fn derived_object_ids_beyond_the_length_limit_are_rejected() {
     let mut body = rfc();
     let mut file = body.pointer(FILE).unwrap().clone();
     file.as_object_mut().unwrap().remove("artifact");
@@ -321,9 +322,9 @@ fn derived_ids_fit_their_limit() {
     );
 }
 
-/// A few bytes that ask for 2^61 derived ids: refused, not counted out.
+/// A tiny request that describes 2^61 derived ids must be refused without expanding them.
 #[test]
-fn a_small_request_cannot_ask_for_much_work() {
+fn huge_chunk_counts_and_deep_paths_exceed_the_limits() {
     let mut body = rfc();
     let mut file = body.pointer(FILE).unwrap().clone();
     file.as_object_mut().unwrap().remove("artifact");
@@ -341,9 +342,9 @@ fn a_small_request_cannot_ask_for_much_work() {
     assert_eq!(got, ["/manifest/files/0/path limit_exceeded"]);
 }
 
-/// What is wrong with the chunks does not hide what is wrong with the ids, in any file.
+/// An error in a file's chunk layout must not hide errors in the ids of that file or another.
 #[test]
-fn faults_do_not_hide_each_other() {
+fn validation_errors_do_not_hide_each_other() {
     let mut body = rfc();
     let second = body.pointer(FILE).unwrap().clone();
     body["manifest"]["files"].as_array_mut().unwrap().push(second);
@@ -370,7 +371,7 @@ fn faults_do_not_hide_each_other() {
     ] {
         assert!(got.iter().any(|g| g == want), "{want} in {got:?}");
     }
-    // Answers do not grow with what is wrong.
+    // Error messages stay short, however long the invalid values are.
     let mut body = rfc();
     body["manifest"]["files"][0]["artifact"]["object_ids"][1] = json!("x".repeat(100_000));
     body["manifest"]["files"][0]["path"] = json!(format!("/{}", "y".repeat(100_000)));
@@ -383,7 +384,7 @@ fn faults_do_not_hide_each_other() {
 }
 
 #[test]
-fn every_fault_at_once() {
+fn all_validation_errors_are_reported_together() {
     let got = faults_of(&[
         ("/manifest/files/0/path", Some(json!("../../x"))),
         ("/manifest/files/0/download_url", Some(json!("ftp://b/k"))),
@@ -395,7 +396,7 @@ fn every_fault_at_once() {
 }
 
 #[test]
-fn paths_against_each_other() {
+fn duplicate_paths_and_files_used_as_directories_are_rejected() {
     let mut body = rfc();
     let file = body.pointer(FILE).unwrap().clone();
     let named = |path: &str, n: usize| {
@@ -434,7 +435,7 @@ fn paths_against_each_other() {
 }
 
 #[test]
-fn ids_are_derived_and_kept_apart() {
+fn omitted_object_ids_are_derived_and_must_differ_between_files() {
     let mut body = rfc();
     let file = body.pointer_mut(FILE).unwrap();
     file.as_object_mut().unwrap().remove("artifact");
@@ -458,7 +459,7 @@ fn ids_are_derived_and_kept_apart() {
         "demo-model/r1/sub/other.bin/chunk-003"
     );
 
-    // Given ids that meet another file's are a fault.
+    // Explicit ids that another file also has are an error.
     let ids =
         json!({"object_ids": ["demo-model/r1/a", "demo-model/r1/b", "demo-model/r1/c", "demo-model/r1/d"]});
     body["manifest"]["files"][0]["artifact"] = ids.clone();
@@ -472,9 +473,9 @@ fn ids_are_derived_and_kept_apart() {
     );
 }
 
-/// Derived ids of one file that another has too: one fault, at what can be changed, that says how many.
+/// The single error points to `object_prefix`, which the caller can change, and says how many ids collide.
 #[test]
-fn derived_ids_that_another_file_has_are_one_fault() {
+fn derived_ids_that_collide_with_another_file_give_one_error() {
     let mut body = rfc();
     let mut second = body.pointer(FILE).unwrap().clone();
     second["path"] = json!("other.bin");
@@ -527,7 +528,7 @@ fn empty_files_have_no_chunks() {
 }
 
 #[test]
-fn limits_are_named() {
+fn exceeded_limits_give_validation_errors() {
     let big = (MAX_CHUNKS + 1) as usize;
     let mut body = rfc();
     body["manifest"]["total_size_bytes"] = json!(big);
@@ -543,7 +544,7 @@ fn limits_are_named() {
         "{faults:?}"
     );
 
-    // Sums that overflow 64 bits are a fault, not a panic.
+    // A sum that overflows 64 bits is a validation error, not a panic.
     let max = u64::MAX;
     let got = faults_of(&[
         ("/manifest/files/0/size_bytes", Some(json!(max))),
@@ -557,7 +558,7 @@ fn limits_are_named() {
         "{got:?}"
     );
 
-    // 4,096 ids of the greatest length would not fit into one command of the log.
+    // Targets are also limited in bytes, because 4,096 ids of the maximum length would not fit in one Raft command.
     let long: Vec<_> = (0..2000).map(|i| format!("{}{i}:1", "h".repeat(200))).collect();
     let got = faults_of(&[("/target_nodes", Some(json!(long))), ("/replica_policy", None)]);
     assert_eq!(got, ["/target_nodes limit_exceeded"]);
@@ -572,9 +573,9 @@ fn limits_are_named() {
     assert!(faults[100].detail.contains("400 more") || faults[100].detail.contains("more faults"));
 }
 
-/// The number that counts is that of the distinct nodes named, the seed among them.
+/// The replica count is compared with the number of distinct nodes that the request names, including the seed.
 #[test]
-fn replica_counts_are_held_against_the_nodes_named() {
+fn replica_count_is_checked_against_the_distinct_named_nodes() {
     let with = |count: u64, seed: &str| {
         let mut body = rfc();
         body["replica_policy"]["target_replica_count"] = json!(count);
@@ -601,7 +602,7 @@ fn replica_counts_are_held_against_the_nodes_named() {
 }
 
 #[test]
-fn the_same_body_has_the_same_digest() {
+fn request_digest_ignores_the_job_id_and_spelling_but_not_the_content() {
     let base = run(rfc()).unwrap().request_digest();
     let mut other_id = rfc();
     other_id["job_id"] = json!("x");

@@ -13,7 +13,7 @@ fn rack(i: u32, racks: usize) -> String {
     format!("r{}", i as usize % racks)
 }
 
-/// How many steps the furthest member is from member `from`; `None`: somebody is out of reach.
+/// The number of hops from `from` to the furthest member, avoiding those in `gone`. `None` if a member is unreachable.
 fn eccentricity(mesh: &Mesh<u32>, from: u32, gone: &BTreeSet<u32>) -> Option<usize> {
     let (mut seen, mut edge, mut steps) = (BTreeSet::from([from]), vec![from], 0);
     loop {
@@ -57,7 +57,7 @@ fn assert_sound(mesh: &Mesh<u32>) {
 }
 
 #[test]
-fn a_small_mesh_is_everybody() {
+fn small_mesh_is_fully_connected() {
     let mesh = mesh(3, EVERYBODY / 3);
     for key in mesh.members.keys() {
         assert_eq!(mesh.neighbours(key).len(), mesh.len() - 1);
@@ -77,7 +77,7 @@ fn a_large_mesh_is_bounded_symmetric_connected_and_shallow() {
 }
 
 #[test]
-fn only_gateways_cross_and_the_seed_stays_at_home() {
+fn only_gateways_connect_racks_and_the_seed_is_not_one() {
     let (racks, mesh) = (4, mesh(4, 250));
     let mut crossing = BTreeMap::<u32, usize>::new();
     for key in mesh.members.keys() {
@@ -92,7 +92,7 @@ fn only_gateways_cross_and_the_seed_stays_at_home() {
         }
     }
     assert_eq!(crossing.values().copied().collect::<Vec<_>>(), [GATEWAYS; 4]);
-    // Alone in its rack it has to be.
+    // A seed that is alone in its rack has to be a gateway.
     let mut alone = mesh.clone();
     alone.insert(0, hash_id("n0"), "elsewhere", true);
     assert_sound(&alone);
@@ -100,7 +100,7 @@ fn only_gateways_cross_and_the_seed_stays_at_home() {
 }
 
 #[test]
-fn one_in_twenty_dead_cuts_off_nobody() {
+fn mesh_stays_connected_when_one_member_in_twenty_fails() {
     for racks in [1, 4] {
         let mesh = mesh(racks, 1000 / racks);
         for round in 0..20u64 {
@@ -116,7 +116,7 @@ fn one_in_twenty_dead_cuts_off_nobody() {
 }
 
 #[test]
-fn who_comes_or_goes_changes_few_lists() {
+fn joining_or_leaving_changes_few_neighbor_lists() {
     let before = mesh(1, 1000);
     let mut after = before.clone();
     after.remove(&500);
@@ -133,12 +133,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(40))]
 
     #[test]
-    fn any_history_is_sound(racks in 1usize..6, ops in prop::collection::vec((0u32..160, any::<bool>(), 0u8..30), 1..300)) {
+    fn mesh_is_valid_and_independent_of_the_order_of_joins_and_leaves(racks in 1usize..6, ops in prop::collection::vec((0u32..160, any::<bool>(), 0u8..30), 1..300)) {
         let mut mesh = Mesh::new();
         let mut members = BTreeMap::new();
         for (i, add, kind) in ops {
             if add {
-                // One seed at a time, as the masters have it.
+                // Allow only one seed at a time, as the masters do.
                 let seed = kind == 0 && !members.values().any(|s| *s);
                 mesh.insert(i, hash_id(&format!("n{i}")), &rack(i, racks), seed);
                 members.insert(i, seed);

@@ -74,7 +74,7 @@ fn resolve(catalog: &NodeCatalog, revision: &str) -> String {
 }
 
 #[test]
-fn the_latest_request_decides_whatever_the_order_of_arrival() {
+fn name_resolves_to_the_latest_request_regardless_of_arrival_order() {
     let records = [
         record("a", 2, &["main", "v1"]),
         record("b", 3, &["main"]),
@@ -96,7 +96,7 @@ fn a_name_moves_only_once_its_commit_is_available() {
 }
 
 #[test]
-fn a_job_without_a_name_does_not_take_main_from_a_pin() {
+fn job_that_names_no_branch_does_not_take_main_from_a_pinned_version() {
     let mut records = [record("r1", 2, &["main"]), record("r2", 3, &["main"])];
     let main = |records: &[Revision]| resolve(&catalog(&["r2", "r1"].map(entry), records), "main");
     records[0].pinned = true;
@@ -108,7 +108,7 @@ fn a_job_without_a_name_does_not_take_main_from_a_pin() {
 }
 
 #[test]
-fn a_node_keeps_the_names_that_the_cluster_lost_until_it_has_others() {
+fn node_keeps_names_that_the_cluster_lost_until_the_leader_reassigns_them() {
     let records = [
         record("a", 7, &["main"]),
         record("b", 8, &["main"]),
@@ -131,7 +131,7 @@ fn a_node_keeps_the_names_that_the_cluster_lost_until_it_has_others() {
 }
 
 #[test]
-fn a_subset_without_weights_gives_way_only_to_an_earlier_commit_of_its_name() {
+fn subset_without_weights_falls_back_only_to_an_earlier_commit_of_the_same_name() {
     let mut versions = [entry("b-1"), entry("a")];
     versions[0].lacks_weights = true;
     for (name, expected) in [("main", 1), ("v1", 0)] {
@@ -142,7 +142,7 @@ fn a_subset_without_weights_gives_way_only_to_an_earlier_commit_of_its_name() {
 }
 
 #[test]
-fn a_later_pull_of_another_format_does_not_change_the_directory() {
+fn subset_in_the_preferred_format_is_located_regardless_of_pull_order() {
     let mut versions = [pulled("a-1", "main"), pulled("a-2", "main")];
     versions[0].version.model.format = "onnx".into();
     versions[1].version.model.format = "safetensors".into();
@@ -150,7 +150,7 @@ fn a_later_pull_of_another_format_does_not_change_the_directory() {
 }
 
 #[test]
-fn a_node_that_lacks_main_serves_its_pin_then_an_earlier_main_then_its_newest() {
+fn missing_main_falls_back_to_a_pin_then_an_earlier_main_then_the_newest_version() {
     let records = [
         record("a", 2, &["main"]),
         record("b", 3, &["main"]),
@@ -179,13 +179,13 @@ fn a_tag_never_resolves_to_a_commit_that_it_did_not_name() {
 #[test]
 fn versions_of_an_earlier_release_keep_their_names() {
     let versions = [entry("c"), pulled("b", "v1"), entry("r2"), entry("r1")];
-    // A drain brought the first one.
+    // Version `c` has the order `MOVED_ORDER`, as if a drain had moved it to this node.
     let catalog = catalog(&versions, &[record("c", 1, &[])]);
     assert_eq!(["main", "v1"].map(|name| resolve(&catalog, name)), ["r2", "b"]);
 }
 
 #[test]
-fn subsets_appear_together_and_keep_their_own_ids() {
+fn subsets_resolve_together_by_commit_and_alone_by_their_own_ids() {
     let catalog = catalog(
         &["a-1234", "a-5678", "b"].map(entry),
         &[record("a", 2, &["main"])],
@@ -204,7 +204,7 @@ fn subsets_appear_together_and_keep_their_own_ids() {
 }
 
 #[test]
-fn every_printed_name_finds_its_directory() {
+fn every_printed_form_of_a_name_locates_its_version() {
     let catalog = catalog(&[pinned("r1"), entry("r10")], &[]);
     for text in [
         "chat",
@@ -223,7 +223,7 @@ fn every_printed_name_finds_its_directory() {
 }
 
 #[test]
-fn a_pull_has_no_directory_until_it_has_weights() {
+fn pulled_version_is_not_located_until_it_has_weights() {
     let mut versions = [pulled("a-1", "main"), pulled("a-2", "main")];
     versions[0].lacks_weights = true;
     assert_eq!(catalog(&versions[..1], &[]).locate(ID), None);
@@ -231,7 +231,7 @@ fn a_pull_has_no_directory_until_it_has_weights() {
 }
 
 #[test]
-fn the_catalogs_of_both_releases_read_each_other() {
+fn old_and_new_releases_can_read_each_others_catalogs() {
     let mut new = catalog(
         &[pinned("a"), pulled("b", &"b".repeat(40))],
         &[record("b", 2, &["main", "v1"])],
@@ -264,7 +264,7 @@ fn a_pull_without_weights_leaves_an_earlier_main_loadable() {
 }
 
 #[test]
-fn revisions_that_only_look_like_subsets_stay_apart() {
+fn non_hub_revisions_that_look_like_subsets_are_not_merged() {
     let mut versions = [entry("a-1000"), entry("a-2000")];
     for entry in &mut versions {
         entry.version.model.provider = "local".into();

@@ -116,7 +116,7 @@ impl HubPath {
 /// `ORG/NAME` and what follows it, if the text is in the hub's short form.
 pub fn hub_name(text: &str) -> Option<&str> {
     let rest = text.strip_prefix("hf://")?;
-    // The hub's own library writes the kind of repository first.
+    // The hub's Python library puts the repository type first, as in `hf://models/ORG/NAME`.
     let has_two_parts = |name: &&str| {
         name.split('@')
             .next()
@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn short_and_web_forms_agree() {
+    fn hf_urls_and_website_paths_parse_to_the_same_value() {
         let parse = |text: &str| HubPath::parse(&text.parse().unwrap()).ok();
         for (short, web, revision, path) in [
             ("hf://Org/m/", "/Org/m.git", "main", ""),

@@ -15,11 +15,11 @@ use crate::{api::PUSH_SOURCE, text::cut};
 use std::{borrow::Cow, path::PathBuf};
 use url::Url;
 
-/// What to write instead of a source of an unknown form.
+/// The advice in the error for a source of an unknown form.
 pub(crate) const FORMS: &str =
     "use file:///absolute/path, /absolute/path, http(s)://, hf://, oci://, s3://, gs:// or az://";
 
-/// Why a text is no source. It never repeats the text, which may be a signed URL.
+/// Why a text is not a valid source. The message never quotes the text, which may be a signed URL.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Invalid(Cow<'static, str>);
@@ -64,7 +64,7 @@ impl Cloud {
 }
 
 impl Scheme {
-    /// Looks only at the start of a source or prefix.
+    /// The scheme of a source or prefix. The rest of the text is not checked.
     pub fn of(text: &str) -> Option<Self> {
         if text.starts_with('/') {
             return Some(Self::File);
@@ -92,7 +92,7 @@ impl Scheme {
 /// A file, or a tree of files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// Absolute, with its symbolic links unresolved.
+    /// An absolute path, with its symbolic links unresolved.
     Path(PathBuf),
     Web(Url),
     Hub(HubPath),
@@ -142,12 +142,12 @@ impl Source {
     }
 }
 
-/// An object, or the prefix of several.
+/// An object in a bucket, or a key prefix that covers several objects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BucketKey {
     pub cloud: Cloud,
     pub url: Url,
-    /// Decoded, and without a slash at either end. No part is empty, `.` or `..`.
+    /// The decoded key, without a slash at either end. No part is empty, `.` or `..`.
     pub key: String,
 }
 
@@ -198,7 +198,7 @@ pub fn append<'a>(base: &Url, segments: impl IntoIterator<Item = &'a str>) -> Ur
     url
 }
 
-/// A hub's source at this commit, or a registry's at this digest. Other sources have neither.
+/// Rewrites a hub source to name this commit, or a registry source to name this digest. `None` for other sources.
 pub fn at_commit(source: &str, commit: &str) -> Option<String> {
     let hub = match Source::parse(source).ok()? {
         Source::Hub(hub) => hub,

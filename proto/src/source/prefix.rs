@@ -1,13 +1,15 @@
-//! The one rule behind a node's `--allow-source`, a token's sources, and those of a Kubernetes namespace.
+//! The prefix rule that is shared by a node's `--allow-source`, a token's sources, and a Kubernetes namespace's
+//! sources.
 //!
-//! A prefix covers a source if the components of what the source names start with its own. No prefix covers a source in
-//! whose path a server could find the component `..`.
+//! A prefix covers a source if the source's components start with the prefix's components. No prefix covers a source
+//! whose path a server could interpret as containing `..`.
 
 use super::{Invalid, Scheme, Source, is_name, registry};
 use percent_encoding::percent_decode_str;
 use std::{fmt, path::PathBuf};
 
-/// Each proxy may decode a path once more. One that is encoded more often than this is refused.
+/// The maximum number of times that a path is percent-decoded, since each proxy may decode it once more. A path with
+/// more layers of encoding is refused.
 const MAX_DECODINGS: usize = 8;
 
 /// A scheme, and the leading components of a source.
@@ -18,7 +20,7 @@ impl Prefix {
     pub fn parse(text: &str) -> Result<Self, Invalid> {
         let (scheme, rest) = text.split_once("://").unwrap_or_default();
         let names = Vec::from_iter(rest.split_terminator('/').map(str::to_ascii_lowercase));
-        // These are too short to be a source.
+        // Handle the prefixes that are too short to parse as a source, such as `s3://` or `hf://org`.
         let names = match Scheme::of(text) {
             Some(Scheme::File) if text.starts_with('/') => None,
             _ if text.contains(['?', '#']) => {
@@ -43,7 +45,7 @@ impl Prefix {
         components(source).map(Self)
     }
 
-    /// Whether it covers all that `other` does.
+    /// Whether this prefix covers every source that `other` does.
     pub fn covers(&self, other: &Self) -> bool {
         other.0.starts_with(&self.0)
     }
@@ -57,7 +59,7 @@ impl Prefix {
         }
     }
 
-    /// The prefix of all tags in a registry's repository.
+    /// Removes the tag from a registry prefix, so that it covers the whole repository.
     #[must_use]
     pub fn without_tag(mut self) -> Self {
         let is_registry = self.0[0] == "oci";
@@ -72,7 +74,7 @@ impl fmt::Display for Prefix {
     }
 }
 
-/// `None` if no prefix covers the source.
+/// Splits a source into the components that prefixes are compared with. `None` if no prefix may cover the source.
 fn components(source: &Source) -> Option<Vec<String>> {
     let list = |start: &[&str], path: &str| {
         let all = start.iter().copied().chain(path.split_terminator('/'));
@@ -87,7 +89,8 @@ fn components(source: &Source) -> Option<Vec<String>> {
         Source::Hub(hub) => {
             // The hub ignores letter case in a repository's id.
             let [org, name] = [&hub.org, &hub.name].map(|part| part.to_ascii_lowercase());
-            // `refs/pr/` is a prefix of revisions. Any other slash in a revision must not pass for one in a path.
+            // Split a revision only if it starts with `refs/`, so that `refs/pr/` works as a prefix. Any other slash in
+            // a revision must not be mistaken for a path separator.
             let revision = hub
                 .revision
                 .splitn(if hub.revision.starts_with("refs/") { 3 } else { 1 }, '/');
@@ -200,7 +203,7 @@ mod tests {
     ];
 
     #[test]
-    fn source_cannot_leave_its_prefix() {
+    fn prefix_covers_only_sources_inside_it_despite_encoding_and_dot_segments() {
         for (prefix, inside, outside) in CASES {
             let prefix = Prefix::parse(prefix).unwrap();
             for (sources, expected) in [(inside, true), (outside, false)] {

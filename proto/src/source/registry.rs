@@ -1,4 +1,4 @@
-//! Names of artifacts and blobs in a registry.
+//! Names of OCI artifacts and blobs in a registry.
 
 use super::Invalid;
 use crate::digest::Digest;
@@ -14,7 +14,7 @@ pub struct Reference {
     /// `host[:port]`, in lowercase.
     pub registry: String,
     pub repository: String,
-    /// The tag that was written, even beside a digest.
+    /// The tag as it was written, even if a digest overrides it.
     pub tag: Option<String>,
     pub object: Object,
 }
@@ -42,9 +42,9 @@ pub fn parse_digest(text: &str) -> Option<Digest> {
     text.strip_prefix("sha256:")?.parse().ok()
 }
 
-/// The usual spelling of `HOST[:PORT]`.
+/// Normalizes a registry's `HOST[:PORT]`. `None` if the text has any other form.
 pub fn registry(text: &str) -> Option<String> {
-    // A scheme with a default port would drop it.
+    // Parse with the `oci` scheme, because a scheme with a default port would drop that port.
     let url = Url::parse(&format!("oci://{text}")).ok()?;
     let host = url::Host::parse(url.host_str()?).ok()?.to_string();
     let is_bare =
@@ -98,7 +98,7 @@ impl Reference {
         })
     }
 
-    /// What a prefix is compared with.
+    /// The components that a prefix is compared with.
     pub(super) fn components(&self) -> Vec<String> {
         let names = ["oci", &*self.registry]
             .into_iter()
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn references_have_one_spelling() {
+    fn references_are_normalized_and_malformed_ones_are_rejected() {
         let url = |text: &str| Url::parse(&text.replace("HEX", &"a".repeat(64))).unwrap();
         for (text, usual) in [
             ("oci://REG:5000/team/m", "oci://reg:5000/team/m:latest"),

@@ -1,4 +1,4 @@
-//! Blocks and roots.
+//! Tests of the division into blocks, and of the root digest.
 
 use super::*;
 use proptest::prelude::*;
@@ -22,7 +22,7 @@ fn manifest(sizes: &[u64], chunk: u64) -> Manifest {
 proptest! {
     /// Blocks tile every file exactly, in order; overlapping() agrees with a byte-by-byte model.
     #[test]
-    fn blocks_tile_files(sizes in prop::collection::vec(0u64..40, 1..6), shift in 0u32..5, chunk in 1u64..20) {
+    fn blocks_cover_every_file_exactly_and_in_order(sizes in prop::collection::vec(0u64..40, 1..6), shift in 0u32..5, chunk in 1u64..20) {
         let m = manifest(&sizes, chunk);
         let map = BlockMap::new(&m, 1 << shift);
         let mut at = vec![0u64; sizes.len()];
@@ -55,14 +55,14 @@ proptest! {
 }
 
 #[test]
-fn about_two_thousand_blocks_where_the_size_allows() {
+fn block_size_aims_for_two_thousand_blocks_within_its_limits() {
     assert_eq!(block_size_for(0), 256 << 10);
     assert_eq!(block_size_for(1 << 30), 1 << 20);
     assert_eq!(block_size_for(1 << 40), 4 << 20);
 }
 
 #[test]
-fn the_root_binds_everything() {
+fn root_digest_depends_on_every_input() {
     let m = manifest(&[10], 5).digest();
     let d = [Digest::sha256(b"a"), Digest::sha256(b"b")];
     let base = root(Algorithm::Blake3, 1, &m, &d);

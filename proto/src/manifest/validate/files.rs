@@ -1,4 +1,4 @@
-//! The manifest and its files.
+//! Validation of a manifest and its files.
 
 use super::{
     super::{distinct::clashes, *},
@@ -11,10 +11,11 @@ use crate::{
 };
 use std::collections::{BTreeMap, HashSet};
 
-/// Longest object prefix: room for the default one, `<model_id>/<revision>`, and for a number behind it.
+/// The maximum length of an object prefix. It fits the default prefix, `<model_id>/<revision>`, and leaves space in the
+/// id for a chunk number.
 const MAX_PREFIX_BYTES: usize = MAX_OBJECT_ID_BYTES / 4 * 3;
 
-/// Enough for a SHA-256 in hex.
+/// The maximum length of a manifest's `listing` field, which is enough for a SHA-256 in hex.
 const MAX_LISTING_BYTES: usize = 64;
 
 impl Validator {
@@ -91,7 +92,7 @@ impl Validator {
         Some((manifest, Sources(sources)))
     }
 
-    /// Paths: each one on its own, then against each other.
+    /// Checks each path alone, and then checks the paths for conflicts with each other.
     fn paths(&mut self, files: &[FileSpec]) {
         let mut seen: BTreeMap<&str, usize> = BTreeMap::new();
         for (i, file) in files.iter().enumerate() {
@@ -129,7 +130,7 @@ impl Validator {
         }
     }
 
-    /// The sums, in arithmetic that cannot overflow.
+    /// Checks the total size and the numbers of chunks and blocks. The sums use `u128`, so they cannot overflow.
     fn limits(&mut self, files: &[FileSpec], total: Option<u64>) {
         let sum: u128 = files.iter().filter_map(|f| f.size_bytes).map(u128::from).sum();
         if let Some(total) = total
@@ -193,7 +194,7 @@ impl Validator {
         let prefix_given = layout.object_prefix.is_some();
         let prefix = layout.object_prefix.unwrap_or_else(|| own_ref.to_owned());
         let fits = (1..=MAX_PREFIX_BYTES).contains(&prefix.len()) && !prefix.chars().any(char::is_control);
-        // A default prefix is wrong only where the model's name is, which is a fault of its own.
+        // A default prefix can be invalid only if the model's name is, and that is reported separately.
         if prefix_given && !fits {
             let detail = format!("must have 1 to {MAX_PREFIX_BYTES} bytes and no control characters");
             let pointer = format!("{base}/chunk_layout/object_prefix");
@@ -285,7 +286,7 @@ impl Validator {
         }
     }
 
-    /// (chunk size, chunk count), or `None` after a fault.
+    /// Checks a file's chunk layout. Returns the chunk size and count, or `None` if they are missing or invalid.
     fn chunks(
         &mut self,
         base: &str,
@@ -359,7 +360,7 @@ impl Validator {
                 continue;
             }
             if self.faults.is_full() {
-                self.faults.count_more(1); // a million of them need no million texts
+                self.faults.count_more(1); // Skip formatting, because there may be a million of these errors.
                 continue;
             }
             let pointer = format!("{pointer}/{n}");
@@ -386,17 +387,17 @@ impl Validator {
         (Some(len) == count).then(|| pattern.unwrap_or(ObjectIds::List(ids)))
     }
 
-    /// Across files; within a file duplicates were already found.
+    /// Checks that no two files share an object id. `object_ids` has already checked for duplicates within a file.
     fn object_ids_distinct(&mut self, files: &[(usize, bool, ManifestFile)]) {
         let ids: Vec<_> = files.iter().map(|(_, _, file)| &file.objects).collect();
         for clash in clashes(&ids) {
             if self.faults.is_full() {
-                self.faults.count_more(1); // a million of them need no million texts
+                self.faults.count_more(1); // Skip formatting, because there may be a million of these errors.
                 continue;
             }
             let (i, given, file) = &files[clash.file];
             let owner = files[clash.owner].0;
-            // Derived ids are not in the request: what can be changed is their prefix.
+            // Derived ids are not in the request, so point to their prefix, which the caller can change.
             let member = match given {
                 true => format!("artifact/object_ids/{}", clash.chunk),
                 false => "chunk_layout/object_prefix".into(),
@@ -419,7 +420,7 @@ impl Validator {
     }
 }
 
-/// The prefixes that more than one file with derived ids would share: their ids then hold the path too.
+/// The object prefixes that several files with derived ids share. The ids of those files also include the path.
 fn prefixes_shared(files: &[FileSpec], own_ref: &str) -> HashSet<String> {
     let mut seen = HashSet::new();
     let mut shared = HashSet::new();

@@ -1,4 +1,4 @@
-//! Validation of a create request: every fault at once, each with its JSON pointer.
+//! Validation of a request to create a job. It reports all errors together, each with its JSON pointer.
 
 mod files;
 mod rules;
@@ -10,52 +10,53 @@ use crate::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most warnings kept: they go into the log and into every snapshot.
+/// The maximum number of warnings that are kept, because they are stored in the Raft log and in every snapshot.
 const MAX_WARNINGS: usize = 100;
 
 /// Default attempts per placement.
 pub const DEFAULT_MAX_ATTEMPTS: u32 = 3;
-/// Most attempts per placement a caller may ask for.
+/// The maximum number of attempts per placement that a caller may request.
 pub const MAX_ATTEMPTS: u32 = 10;
 /// Longest deadline a caller may ask for: one year.
 pub const MAX_DEADLINE_S: u64 = 365 * 24 * 3600;
 /// Longest free-form string kept from a request (`checksum`, `artifact_key`, `file_manifest_version`).
 const MAX_TEXT_BYTES: usize = 1024;
-/// Site policy.
+/// The cluster's validation policy, as set by its operator.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ValidateOptions {
-    /// Refuse files whose checksum is no SHA-256 digest.
+    /// Whether to refuse files whose checksum is not a digest.
     pub require_checksums: bool,
 }
 
 /// A create request that passed every rule that does not depend on the cluster's state.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ValidJob {
-    /// As given.
+    /// The job id, if the caller gave one.
     pub job_id: Option<JobId>,
-    /// Without sources.
+    /// The manifest, which does not include the files' sources.
     pub manifest: Manifest,
-    /// Parallel to the manifest's files.
+    /// The source of each file, in the manifest's order.
     pub sources: Sources,
-    /// As given. `None` only without `targets`.
+    /// The seed that the caller named. It can be `None` only if `targets` is empty.
     pub seed: Option<NodeId>,
-    /// Distinct, in the caller's order. Empty if a selector or a count chooses them.
+    /// The distinct target nodes, in the caller's order. Empty if a selector or a count chooses them.
     pub targets: Vec<NodeId>,
-    /// As given, or the number of targets.
+    /// The requested number of replicas. The default is the number of targets.
     pub target_replica_count: u64,
-    /// Attempts per placement.
+    /// The maximum number of attempts per placement.
     pub max_attempts: u32,
-    /// Seconds from creation.
+    /// The job's deadline, in seconds after its creation.
     pub deadline_s: Option<u64>,
-    /// In [`PRIORITY_RANGE`].
+    /// The job's priority, within [`PRIORITY_RANGE`].
     pub priority: i8,
-    /// What the caller should know.
+    /// The warnings to return to the caller.
     pub warnings: Vec<Warning>,
 }
 
 impl ValidJob {
-    /// The canonical request digest, by which "the same body" is decided: everything but the job id and the warnings.
-    /// Version 1 has no priority, and is what a request without one has for ever: masters of before remember it.
+    /// The digest that decides whether two requests are the same. It covers everything but the job id and the warnings.
+    /// A request with the default priority must always use the v1 form, which omits the priority, because earlier
+    /// masters have stored such digests.
     pub fn request_digest(&self) -> Digest {
         let name = match self.priority {
             0 => "mooncake-distribution job request v1",
@@ -79,17 +80,17 @@ impl ValidJob {
     }
 }
 
-/// A request without faults of its own, and what the site's policy has against it: a policy holds for new jobs,
-/// and is no part of what a request means.
+/// A valid request, and its violations of the cluster's policy. They are separate because a policy applies only to new
+/// jobs, and does not affect what a request means.
 #[derive(Debug)]
 pub struct Examined {
     /// The request.
     pub job: ValidJob,
-    /// Empty where the policy allows it.
+    /// The policy violations. Empty if the policy allows the request.
     pub policy: Faults,
 }
 
-/// Checks a request; see the module docs.
+/// Validates a request, and returns all of its errors, including policy violations.
 pub fn validate(request: ManifestJob, options: ValidateOptions) -> Result<ValidJob, Vec<Fault>> {
     match examine(request, options) {
         Ok(Examined { job, policy }) if policy.is_empty() => Ok(job),
@@ -97,8 +98,8 @@ pub fn validate(request: ManifestJob, options: ValidateOptions) -> Result<ValidJ
     }
 }
 
-/// As [`validate()`], but what is against the site's policy only is told apart. On failure those are among the
-/// faults. Time and memory follow the size of the request, whatever it asks for.
+/// Like [`validate()`], but returns policy violations separately if they are the only errors. Otherwise they are
+/// included in the error. Time and memory are proportional to the size of the request, whatever it describes.
 pub fn examine(request: ManifestJob, options: ValidateOptions) -> Result<Examined, Faults> {
     let mut v = Validator {
         options,
@@ -130,7 +131,7 @@ pub fn validate_manifest(
         options,
         ..Validator::default()
     };
-    // The name of a listing comes from the request's `model`.
+    // Report errors in the model's name at `/model`, because a listed manifest takes its name from that request field.
     let name = ModelSpec {
         model_id: spec.model_id.clone(),
         revision: spec.revision.clone(),
@@ -177,7 +178,7 @@ impl Default for Terms {
 struct Validator {
     options: ValidateOptions,
     faults: Faults,
-    /// Against the site's policy only.
+    /// The violations of the cluster's policy, kept apart from the other errors.
     policy: Faults,
     warnings: Vec<Warning>,
 }
@@ -236,7 +237,7 @@ impl Validator {
         let mut target_replica_count = targets.as_ref().map_or(0, |t| t.len() as u64);
         if let (Some(want), Some(targets)) = (
             request.replica_policy.and_then(|p| p.target_replica_count),
-            // Where an id is no id, nobody knows how many nodes were meant.
+            // Skip this check if a target id was invalid, because the intended number of nodes is then unknown.
             targets.as_ref().filter(|targets| targets.len() == given),
         ) {
             let pointer = "/replica_policy/target_replica_count";
@@ -259,7 +260,7 @@ impl Validator {
                 let detail = format!(
                     "{want} replicas are wanted, but the job guarantees only one on each of its {given} targets. Add the seed to target_nodes"
                 );
-                // Warnings about checksums must not crowd this one out.
+                // Bypass `MAX_WARNINGS`, so that warnings about checksums cannot crowd this one out.
                 self.warnings
                     .push(Warning::new(WarningCode::ReplicaCountAboveTargets, detail).at(pointer));
             }
@@ -367,7 +368,7 @@ impl Validator {
     }
 
     fn model(&mut self, spec: ModelSpec, base: &str) -> Option<ModelRef> {
-        // Each one is looked at before the first that is missing ends this.
+        // Check all four components before returning, so that each missing one is reported.
         let model_id = self.component(spec.model_id, base, "model_id");
         let revision = self.component(spec.revision, base, "revision");
         let format = self.component(spec.format, base, "format");
@@ -380,7 +381,7 @@ impl Validator {
         })
     }
 
-    /// `None` only where a fault was recorded.
+    /// Checks one component of a model's name. Returns `None` only after recording an error.
     fn component(&mut self, value: Option<String>, base: &str, name: &str) -> Option<String> {
         let pointer = format!("{base}/{name}");
         let value = self.required(value, pointer.clone())?;

@@ -1,4 +1,4 @@
-//! The rules of one path and of one source.
+//! The validation rules for a single file path and a single source.
 
 use super::super::{
     INLINE_SOURCE, MAX_DETACHED_SIGNATURE_BYTES, MAX_PATH_BYTES, MAX_PATH_COMPONENT_BYTES, MAX_URL_BYTES,
@@ -7,10 +7,10 @@ use super::super::{
 use crate::source::{FORMS, Scheme};
 use crate::{api::PUSH_SOURCE, text::cut};
 
-/// Deepest path: bounds the work of comparing every folder of every path with every file.
+/// The maximum depth of a path. It bounds the work of comparing every directory of every path with every file.
 const MAX_PATH_COMPONENTS: usize = 64;
 
-/// A path that stays inside its folder on any POSIX filesystem.
+/// Checks that a path stays inside the model's directory on any POSIX filesystem.
 pub(super) fn check_path(path: &str) -> Result<(), (&'static str, String)> {
     if path.is_empty() {
         return Err(("empty_path", "must not be empty".into()));
@@ -72,7 +72,8 @@ pub(super) fn check_path(path: &str) -> Result<(), (&'static str, String)> {
     Ok(())
 }
 
-/// A source this version can read, without credentials in it. Never repeats the URL: it may be signed.
+/// Checks that this release can read the source, and that it has no credentials. Errors never quote the URL, because it
+/// may be signed.
 pub(super) fn check_source(path: &str, text: &str) -> Result<(), (&'static str, String)> {
     let is_inline = path == SIGNATURE_FILE && text.starts_with(INLINE_SOURCE);
     let limit = match is_inline {
