@@ -31,7 +31,7 @@ pub enum Element {
 }
 
 impl Element {
-    /// Bytes of one number.
+    /// The size of one element in bytes.
     const fn width(self) -> usize {
         match self {
             Self::Byte => 1,

@@ -13,7 +13,7 @@ use std::{
     marker::PhantomData,
 };
 
-/// The longest JSON that is parsed. A caller with less time or memory limits its reader.
+/// The maximum size of the JSON header. A caller that needs a lower limit applies it to its reader.
 const MAX_JSON_BYTES: u64 = 128 << 20;
 
 /// One tensor's entry. Every field may be absent: callers check those that they need.

@@ -3,7 +3,7 @@
 use mooncake_codec::{BaseIndex, DecodeError, Decoder, Element, Encoder, Location, Span, Tensors};
 use proptest::prelude::*;
 
-/// The names in safetensors, and the numbers in GGUF.
+/// Tensor types, each as its safetensors name and its GGUF number.
 const TYPES: [(&str, u32); 10] = [
     ("F32", 0),
     ("F16", 1),
@@ -68,7 +68,7 @@ fn copy(from: &[u8], offset: u64, to: &mut [u8]) -> bool {
     from.map(|from| to.copy_from_slice(from)).is_some()
 }
 
-/// Returns the encoded share of the file.
+/// Checks that the file round-trips, and returns its encoded size as a fraction of its original size.
 fn round_trip(path: &str, bytes: &[u8], base: &[(&str, Vec<u8>)], block_bytes: usize) -> f64 {
     let files = base.iter().map(|(path, bytes)| parse(path, bytes).unwrap());
     let (tensors, index) = (parse(path, bytes).unwrap(), BaseIndex::new((0..).zip(files)));
@@ -124,7 +124,7 @@ proptest! {
     }
 
     #[test]
-    fn a_damaged_header_is_refused_or_still_covers_every_byte(
+    fn file_with_a_damaged_header_is_refused_or_still_round_trips(
         path in prop_oneof![Just("m.safetensors"), Just("m.gguf")],
         damage in prop::collection::vec((0usize..200, any::<u8>()), 1..3),
     ) {
@@ -138,7 +138,7 @@ proptest! {
 }
 
 #[test]
-fn deltas_follow_tensors_by_name_across_files_and_components() {
+fn deltas_match_tensors_by_name_across_files_and_directories() {
     let tensor = |name: &str, seed| (name.to_owned(), BF16, noise(seed, 700_000));
     for extension in ["safetensors", "gguf"] {
         let [first, second, other, new] =
@@ -186,7 +186,7 @@ fn a_block_of_very_many_tensors_round_trips() {
 }
 
 #[test]
-fn a_wrong_length_a_missing_base_and_any_damage_give_an_error_or_other_bytes() {
+fn decoder_rejects_wrong_length_or_missing_base_and_never_panics_on_damage() {
     let old = noise(1, 4000);
     let (new, mut encoded) = (changed(old.clone(), 50), Vec::new());
     let spans = [None, Some(Location::new(0, 2000))].map(|base| Span::new(2000, Element::Bf16, base));
@@ -224,7 +224,7 @@ fn a_wrong_length_a_missing_base_and_any_damage_give_an_error_or_other_bytes() {
 
 /// Nodes of later releases must decode these bytes.
 #[test]
-fn the_format_is_frozen() {
+fn fixed_encodings_of_every_mode_still_decode() {
     let from_base = |mode: u8| [&[mode, 2, 4, 0, 0, 0, 7, 0, 0, 0][..], &9u64.to_le_bytes()].concat();
     let planes = [2, 0, 0, 0, 2, 1, 2, 0, 0, 0, 0, 0];
     let sparse = [1, 0, 0, 0, 1, 0, 0, 0, 1, 1, 0, 0, 0, 4, 1, 0, 0, 0, 0];

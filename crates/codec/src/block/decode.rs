@@ -10,14 +10,14 @@ pub enum DecodeError {
     /// No encoder writes these bytes for a block of this length.
     #[error("the encoded block is malformed")]
     Malformed,
-    /// It refers to a part of the base that cannot be read.
+    /// The block refers to a part of the base that cannot be read.
     #[error("the base cannot be read")]
     Base,
 }
 
 use DecodeError::Malformed;
 
-/// Decodes blocks. Keep it for the next one: it holds up to [`super::SCRATCH_BYTES`] of buffers.
+/// Decodes blocks. Reuse one decoder for many blocks, because it holds up to [`super::SCRATCH_BYTES`] of buffers.
 pub struct Decoder {
     zstd: DCtx<'static>,
     planes: Vec<u8>,
@@ -38,7 +38,8 @@ impl Default for Decoder {
 }
 
 impl Decoder {
-    /// Fills all of `block`. `base` fills a buffer from a position and returns whether it could.
+    /// Decodes `encoded` into all of `block`. `base` must fill a buffer from a position in the base model, and return
+    /// whether it could.
     pub fn decode(
         &mut self,
         encoded: &[u8],
@@ -59,7 +60,7 @@ impl Decoder {
         }
     }
 
-    /// Returns how much of `out` it has filled.
+    /// Decodes one piece into the start of `out`, and returns the piece's decoded length.
     fn piece(
         &mut self,
         input: &mut Input<'_>,

@@ -7,17 +7,19 @@ use super::{
 use crate::{Element, Location, Span};
 use zstd_safe::{CCtx, CParameter, ParamSwitch, Strategy};
 
-/// With more than one change in this many elements, the dense mode is about as short, and faster.
+/// If more than one in this many elements has changed, the dense mode is about as short as the sparse one, and faster.
 const SPARSE_RATIO: usize = 6;
 /// A sample has this many runs of elements, spread over the piece.
 const SAMPLE_RUNS: usize = 64;
 const RUN_ELEMENTS: usize = 32;
-/// A plane whose sample has more entropy is stored. Noise measures 7.9 bits in a sample of this size.
+/// A plane whose sample has more bits of entropy per byte is stored uncompressed. Random bytes measure 7.9 bits in a
+/// sample of this size.
 const INCOMPRESSIBLE_BITS: f32 = 7.7;
-/// A shorter plane does not make up for a zstd frame's header, nor a shorter piece for its base's location.
+/// A shorter plane is not compressed, and a shorter piece uses no base. The zstd frame header or the base's location
+/// would cost more than it saves.
 const MIN_COMPRESSED_BYTES: usize = 32;
 
-/// Encodes blocks. Keep it for the next one: it holds [`super::SCRATCH_BYTES`] of buffers.
+/// Encodes blocks. Reuse one encoder for many blocks, because it holds [`super::SCRATCH_BYTES`] of buffers.
 pub struct Encoder {
     coder: Coder,
     new: Vec<u8>,
@@ -35,7 +37,8 @@ struct Coder {
 impl Default for Encoder {
     fn default() -> Self {
         let mut zstd = CCtx::create();
-        // Weights do not repeat. This makes the match finder skip them, which leaves zstd's Huffman coder.
+        // Weights contain no repeated sequences. These settings make zstd's match finder skip them, which leaves only
+        // its Huffman coder.
         for parameter in [
             CParameter::Strategy(Strategy::ZSTD_fast),
             CParameter::HashLog(6),
@@ -151,7 +154,7 @@ impl Coder {
     fn plane(&mut self, plane: &[u8], out: &mut Vec<u8>) {
         let is_promising =
             plane.len() >= MIN_COMPRESSED_BYTES && entropy_bits(sample(plane, 1)) < INCOMPRESSIBLE_BITS;
-        // zstd fails unless the frame is shorter than the plane.
+        // Give zstd a buffer that is shorter than the plane, so that it fails unless compression saves space.
         let frame = &mut self.frame[..plane.len() - 1];
         let compressed = is_promising.then(|| self.zstd.compress2(frame, plane).ok());
         let bytes = compressed.flatten().map_or(plane, |len| &self.frame[..len]);
@@ -166,7 +169,7 @@ fn sample(bytes: &[u8], width: usize) -> impl Iterator<Item = &[u8]> {
     runs.map(move |run| &run[..run.len().min(RUN_ELEMENTS * width)])
 }
 
-/// Per byte.
+/// The Shannon entropy of the bytes in `runs`, in bits per byte.
 fn entropy_bits<'a>(runs: impl IntoIterator<Item = &'a [u8]>) -> f32 {
     let (mut counts, mut total) = ([0u32; 256], 0.0);
     for run in runs {
@@ -180,7 +183,8 @@ fn entropy_bits<'a>(runs: impl IntoIterator<Item = &'a [u8]>) -> f32 {
     shares.map(|share| -share * share.log2()).sum()
 }
 
-/// Estimates the share of elements that changed, and the bits per element of the differences and of the elements alone.
+/// Estimates three values from a sample: the share of elements that changed, the bits per element of the differences,
+/// and the bits per element without a base.
 fn compare(kernels: &Kernels, width: usize, is_rotated: bool, new: &[u8], old: &[u8]) -> (f32, f32, f32) {
     let [new, old] = [new, old].map(|bytes| Vec::from_iter(sample(bytes, width)).concat());
     let (count, mut planes) = (new.len() / width, vec![0; new.len()]);

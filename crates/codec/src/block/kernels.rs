@@ -4,17 +4,19 @@
 
 /// The kernels for one element width.
 pub(super) struct Kernels {
-    /// `(elements, is rotated, planes)`
+    /// Splits elements into byte planes. The arguments are `(elements, is rotated, planes)`.
     pub split: fn(&[u8], bool, &mut [u8]),
-    /// `(planes, is rotated, elements)`
+    /// Joins byte planes into elements. The arguments are `(planes, is rotated, elements)`.
     pub join: fn(&[u8], bool, &mut [u8]),
-    /// `(elements, base, planes)`
+    /// Writes the planes of the elements' differences from the base. The arguments are `(elements, base, planes)`.
     pub subtract: fn(&[u8], &[u8], &mut [u8]),
-    /// `(planes, base)`: turns the base into the elements.
+    /// Adds planes of differences to the base, in place. The arguments are `(planes, base)`.
     pub add: fn(&[u8], &mut [u8]),
-    /// `(elements, base, gaps, differences, limit)`: false if there would be more than `limit` entries.
+    /// Collects the sparse differences from the base. The arguments are `(elements, base, gaps, differences, limit)`.
+    /// Returns false if there would be more than `limit` entries.
     pub gather: Gather,
-    /// `(gaps, differences, base)`: turns the base into the elements. False if a gap leads beyond them.
+    /// Applies sparse differences to the base, in place. The arguments are `(gaps, differences, base)`. Returns false
+    /// if a gap leads beyond the base.
     pub scatter: fn(&[u8], &[u8], &mut [u8]) -> bool,
 }
 
@@ -32,7 +34,8 @@ macro_rules! kernels {
                 .map(|word| <$word>::from_le_bytes(*word))
         }
 
-        /// Small in either direction, so that the upper planes are mostly zero.
+        /// The zigzag-coded difference. A small change of either sign gives a small number, so the upper planes are
+        /// mostly zero.
         fn difference(new: $word, old: $word) -> $word {
             let signed = new.wrapping_sub(old) as $signed;
             ((signed << 1) ^ (signed >> (<$word>::BITS - 1))) as $word
@@ -118,7 +121,7 @@ macro_rules! kernels {
     }};
 }
 
-/// One bit for each of up to 64 flags.
+/// Packs up to 64 flags into a bit mask.
 #[inline(always)]
 fn changes(flags: impl Iterator<Item = bool>) -> u64 {
     let mut bytes = [0; 64];

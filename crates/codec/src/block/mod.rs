@@ -17,11 +17,13 @@ mod kernels;
 pub use decode::{DecodeError, Decoder};
 pub use encode::Encoder;
 
-/// The most that a piece decodes to. Its buffers stay in a core's cache, and a 16-bit plane is one zstd block.
+/// The maximum decoded size of a piece. At this size, its buffers stay in a core's cache, and each plane of 16-bit
+/// elements fits in one zstd block.
 const MAX_PIECE_BYTES: usize = 256 << 10;
-/// Each piece may cost a read of the base.
+/// The maximum number of pieces in a block. It is limited because each piece may cost a read of the base.
 const MAX_PIECES: usize = 4096;
-/// The spans of one block, so that with their cuts and odd ends they stay below [`MAX_PIECES`].
+/// The maximum number of spans in a block. Even after they are split by size and at partial elements, they give fewer
+/// than [`MAX_PIECES`] pieces.
 pub(crate) const MAX_SPANS: usize = 2000;
 /// The memory of one [`Encoder`] or [`Decoder`], whatever its input.
 pub const SCRATCH_BYTES: usize = 2 << 20;
@@ -33,11 +35,12 @@ enum Mode {
     Plain = 0,
     /// The elements rotated left by one bit, which puts an 8-bit exponent into one plane.
     Rotated = 1,
-    /// Nothing: the bytes are the base's.
+    /// There are no planes, because the bytes equal those of the base.
     Same = 2,
     /// The zigzag-coded differences from the base's elements.
     Dense = 3,
-    /// Only the differences that are not zero, each with the number of elements that it skips. Zeros fill longer gaps.
+    /// Only the nonzero differences, each with the number of unchanged elements before it. A gap of more than 255
+    /// elements is bridged with zero differences.
     Sparse = 4,
 }
 

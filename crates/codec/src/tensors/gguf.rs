@@ -8,7 +8,7 @@ use std::{
 };
 
 const DEFAULT_ALIGNMENT: u64 = 32;
-/// The format allows keys of this length, and shorter tensor names.
+/// The maximum length of a metadata key in GGUF. The limit for tensor names is lower.
 const MAX_NAME_BYTES: u64 = 65_535;
 const MAX_DIMENSIONS: u32 = 8;
 const MAX_NESTING: usize = 4;
@@ -44,7 +44,8 @@ impl<R: Read> Header<'_, R> {
         self.fill(&mut name).map(|()| name)
     }
 
-    /// Every value takes at least a byte, so the reader's limit ends any array.
+    /// Skips a metadata value. Every value takes at least one byte, so the reader's limit bounds the time for any
+    /// array.
     fn skip_value(&mut self, kind: u32, depth: usize) -> io::Result<()> {
         let mut len = match kind {
             0 | 1 | 7 => 1,
@@ -67,7 +68,7 @@ impl<R: Read> Header<'_, R> {
     }
 }
 
-/// The numbers in one block of a tensor type, and its bytes.
+/// The number of elements in one quantization block of a tensor type, and that block's size in bytes.
 fn block(kind: u32) -> Option<(u64, u64)> {
     Some(match kind {
         24 => (1, 1),
@@ -99,16 +100,16 @@ const TYPE_NAMES: &str = "F32 F16 Q4_0 Q4_1 - - Q5_0 Q5_1 Q8_0 Q8_1 Q2_K Q3_K Q4
 /// What the header of a GGUF file says.
 #[derive(Debug, Default)]
 pub struct GgufHeader {
-    /// The least length of the file. A tensor of an unknown type counts as empty.
+    /// The minimum length of the file in bytes. A tensor of an unknown type counts as empty.
     pub length: u64,
-    /// Such as `llama`.
+    /// The model's architecture, such as `llama`.
     pub architecture: Option<String>,
-    /// How many numbers its tensors have, by type. Unknown types have an empty name.
+    /// The total number of tensor elements, by type name. Unknown types have an empty name.
     pub numbers: BTreeMap<&'static str, u64>,
 }
 
 impl GgufHeader {
-    /// Reads no further than the header.
+    /// Parses the header at the start of `reader`, and reads nothing beyond it.
     pub fn read(reader: &mut impl Read) -> io::Result<Self> {
         let (data_start, tensors, header) = parse(reader)?;
         let end = tensors.iter().map(|tensor| tensor.range.end).max();
@@ -117,10 +118,10 @@ impl GgufHeader {
     }
 }
 
-/// The offset of the data, and the tensors within it.
+/// Returns the file offset at which the tensor data starts, and the tensors with ranges relative to it.
 pub(super) fn read(reader: &mut impl Read, size_bytes: u64) -> io::Result<(u64, Vec<Tensor>)> {
     let (data_start, mut tensors, _) = parse(reader)?;
-    // A tensor reaches to the next one, which also holds for unknown types.
+    // End each tensor where the next one starts, which also works for types of unknown size.
     let mut end = size_bytes.saturating_sub(data_start);
     tensors.sort_unstable_by_key(|tensor| tensor.range.start);
     for tensor in tensors.iter_mut().rev() {

@@ -1,6 +1,6 @@
 //! Where a file's tensors are, and where a base model has the same ones.
 //!
-//! A wrong header costs compression but never a byte, since every byte of a block is in some span.
+//! A wrong header only makes compression worse. It cannot lose data, because every byte of a block is in some span.
 
 mod gguf;
 mod safetensors;
@@ -14,9 +14,9 @@ use std::{
     ops::Range,
 };
 
-/// Bounds the time to parse a header. Large ones hold a tokenizer of about 10 MB.
+/// The maximum size of a header, which bounds the time to parse it. Large headers hold a tokenizer of about 10 MB.
 const MAX_HEADER_BYTES: u64 = 32 << 20;
-/// The most tensors in one file, and in a base model. Models with many experts have about 150,000 in all.
+/// The maximum number of tensors in one file, and in a base model. Models with many experts have about 150,000 in all.
 const MAX_TENSORS: usize = 1 << 18;
 
 /// A file format whose header lists tensors.
@@ -41,7 +41,7 @@ impl Format {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Tensor {
-    /// A hash of its name and type. A collision only pairs it with a useless base.
+    /// A hash of the tensor's name and type. A collision only pairs the tensor with a useless base.
     key: u64,
     element: Element,
     range: Range<u64>,
@@ -52,7 +52,7 @@ struct Tensor {
 pub struct Tensors {
     /// Hashes of the file's directory and path, which tell equally named tensors apart.
     place: [u64; 2],
-    /// In file order, without overlaps. The first is the header.
+    /// The tensors in file order, without overlaps. The first entry stands for the header.
     tensors: Vec<Tensor>,
 }
 
@@ -171,7 +171,8 @@ impl BaseIndex {
         Self(tensors)
     }
 
-    /// Prefers a file of the same path, and then one in the same directory: a pipeline's components share names.
+    /// Finds the base's tensor with the same name and type. It prefers a file of the same path, and then one in the
+    /// same directory, because the components of a pipeline reuse tensor names.
     fn find(&self, tensor: &Tensor, place: [u64; 2]) -> Option<&BaseTensor> {
         let from = |place| {
             let at = self

@@ -8,16 +8,16 @@ use crate::{
 use serde::de::IgnoredAny;
 use std::io::{self, Read};
 
-/// The parser buffers a string, and an entry for each open bracket.
+/// Limits on strings and nesting, because the JSON parser buffers a whole string, and an entry for each open bracket.
 const MAX_STRING_BYTES: usize = 1 << 20;
 const MAX_NESTING: usize = 128;
 
-/// Forwards JSON, and fails where parsing it would take much memory.
+/// A reader that passes JSON through, and fails if parsing it would take too much memory.
 struct Bounded<R>(R, Bounds);
 
 #[derive(Default)]
 struct Bounds {
-    /// The length so far of the string that is open.
+    /// The length so far of the current string, or `None` outside a string.
     string: Option<usize>,
     is_escaped: bool,
     nesting: usize,
@@ -55,9 +55,9 @@ fn element(dtype: &str) -> Element {
     }
 }
 
-/// The offset of the data, and the tensors within it.
+/// Returns the file offset at which the tensor data starts, and the tensors with ranges relative to it.
 pub(super) fn read(reader: &mut impl Read) -> io::Result<(u64, Vec<Tensor>)> {
-    // The length is not JSON, so it bypasses the bounds.
+    // The length prefix is not JSON, so it must not pass through `Bounded`.
     let mut length = [0; 8];
     reader.read_exact(&mut length)?;
     let reader = length.chain(Bounded(reader, Bounds::default()));
