@@ -61,7 +61,8 @@ impl Refusal {
 }
 
 impl AnonymousFlags {
-    /// Judges a request. `own_addresses` yields the server's addresses from its settings, as `HOST` or `HOST:PORT`.
+    /// Checks whether a request without a token may be served. `own_addresses` yields the server's configured
+    /// addresses, as `HOST` or `HOST:PORT`.
     pub fn check(
         self,
         connection: &Connection,

@@ -7,7 +7,7 @@ use std::{
     path::Path,
 };
 
-/// The file gets exactly `mode`. Without one, the umask decides.
+/// Atomically replaces the file at `path` with `text`. The file gets exactly `mode`; without one, the umask applies.
 pub fn write(path: &Path, text: &str, mode: Option<u32>) -> Result<(), String> {
     let dir = path.file_name().and(path.parent());
     let dir = dir.ok_or_else(|| format!("{} is no file name", path.display()))?;

@@ -22,14 +22,14 @@ use tokio::sync::oneshot;
 const MAX_QUEUED: usize = 4096;
 /// While a write has taken longer than this, new entries are not queued behind it.
 const HUNG_AFTER: Duration = Duration::from_secs(10);
-/// Entries per [`WINDOW`] for callers without a valid token, who could otherwise fill the disk.
+/// The maximum number of entries per [`WINDOW`] for callers without a valid token, who could otherwise fill the disk.
 const MAX_ANONYMOUS: u32 = 120;
 const WINDOW: Duration = Duration::from_secs(60);
 
 static QUEUED: AtomicU64 = AtomicU64::new(0);
 static LOST: AtomicU64 = AtomicU64::new(0);
 
-/// Entries that this process could not write.
+/// The number of entries that this process could not write.
 pub fn lost_entries() -> u64 {
     LOST.load(Relaxed)
 }
@@ -71,7 +71,7 @@ pub struct AuditLog {
     throttle: Mutex<Throttle>,
 }
 
-// What it shares with its thread is a counter and a time, which a panic cannot leave half changed.
+// The log shares only a counter and a time with its thread, and a panic cannot leave either half updated.
 impl std::panic::UnwindSafe for AuditLog {}
 
 struct Throttle {
@@ -82,7 +82,7 @@ struct Throttle {
 }
 
 impl AuditLog {
-    /// `flag` is the option that named the file, for errors.
+    /// Opens the log at `path`, and starts its thread. `flag` is the option that named the file, for error messages.
     pub fn open(flag: &'static str, path: &Path) -> Result<Self, String> {
         let failed = |error: io::Error| {
             format!(

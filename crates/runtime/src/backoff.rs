@@ -3,7 +3,7 @@
 use backon::{BackoffBuilder, ExponentialBuilder};
 use std::time::Duration;
 
-/// Enough to take a millisecond beyond any limit in use.
+/// A cap on the exponent. This many doublings take even one millisecond beyond every `max` in use.
 const MAX_DOUBLINGS: u32 = 32;
 
 /// The delay after `failures` consecutive failures: `first` after one, then doubling up to `max`, in whole milliseconds.
@@ -16,7 +16,7 @@ pub fn delay(failures: u32, first: Duration, max: Duration) -> Duration {
         .without_max_times();
     let doublings = failures.saturating_sub(1).min(MAX_DOUBLINGS);
     let delay = builder.build().nth(doublings as usize).unwrap_or(max);
-    // backon computes in `f32`.
+    // Round to milliseconds, because backon computes in `f32`, which is inexact.
     Duration::from_millis((delay.as_secs_f64() * 1e3).round() as u64).min(max)
 }
 
@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_doubles_up_to_the_limit() {
+    fn delay_doubles_with_each_failure_up_to_the_maximum() {
         let ms = Duration::from_millis;
         let delays = [0, 1, 2, 3, 6, 7, u32::MAX].map(|failures| delay(failures, ms(50), ms(2000)));
         assert_eq!(delays, [50, 50, 100, 200, 1600, 2000, 2000].map(ms));

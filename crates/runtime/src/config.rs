@@ -103,7 +103,8 @@ fn load_from<T: Parser>(
                     &format!("conflicts with {other}. Remove one of them"),
                 ));
             }
-            // The default could turn a check off, or start a second cluster.
+            // Refuse a key without a value, because falling back to the default could disable a check or start a second
+            // cluster.
             if value.is_null() {
                 let default = arg
                     .get_default_values()
@@ -159,7 +160,8 @@ fn invalid(origin: &str, why: &str) -> clap::Error {
     )
 }
 
-/// As a stored setting, `--check-config` would end every start.
+/// Whether the environment or the file may set `arg`. `--check-config` is excluded, because the program would then exit
+/// at every start.
 fn is_setting(arg: &Arg) -> bool {
     arg.get_id() != "check_config"
 }
@@ -240,12 +242,13 @@ fn read_file(path: &Path) -> Result<Map<String, Value>, String> {
 
 fn read_toml(text: &str) -> Result<Value, String> {
     let invalid = |error: toml::de::Error| {
-        // The message quotes a line, which may be the whole file.
+        // Truncate each line of the message, because it quotes a line of the file, which may be the whole file.
         let error = error.to_string();
         let lines = Vec::from_iter(error.lines().map(cut));
         format!("not TOML (YAML files end in .yaml or .yml): {}", lines.join("\n"))
     };
-    // The parser limits brackets and dotted keys separately, and their product can overflow the stack.
+    // Check the total depth here. The parser limits brackets and dotted keys separately, and their product can overflow
+    // the stack.
     let table = DeTable::parse(text).map_err(invalid)?;
     let mut level = Vec::from_iter(table.get_ref().values());
     for _ in 0..yaml::MAX_DEPTH {
@@ -263,7 +266,7 @@ fn read_toml(text: &str) -> Result<Value, String> {
         ));
     }
     let mut settings: Value = toml::from_str(text).map_err(invalid)?;
-    // A table holds labels, where `2.10` is not `2.1`.
+    // Keep floats in tables as they were written, because tables hold labels, and the label `2.10` differs from `2.1`.
     for (name, setting) in table.get_ref() {
         for (key, value) in setting.get_ref().as_table().into_iter().flatten() {
             if value.get_ref().is_float() {
@@ -274,7 +277,8 @@ fn read_toml(text: &str) -> Result<Value, String> {
     Ok(settings)
 }
 
-/// A table is a list of `KEY=VALUE`. A list repeats the flag, or is joined if the flag's value name ends in `,...`.
+/// Converts a setting in the file to flag values. A table becomes a list of `KEY=VALUE`. A list repeats the flag, or is
+/// joined with commas if the flag's value name ends in `,...`.
 fn values(arg: &Arg, value: &Value) -> Result<Vec<OsString>, String> {
     let scalar = |value: &Value| match value {
         Value::String(text) => Ok(text.clone()),
@@ -334,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_label_keeps_its_digits() {
+    fn numeric_label_value_keeps_its_trailing_zero() {
         assert_eq!(
             read("label: {torch: 2.10}", &[], "").unwrap().flags.label,
             ["torch=2.10"]
@@ -364,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn windows_encodings_and_the_home_directory() {
+    fn windows_encodings_are_read_and_tilde_is_expanded() {
         let text = "\u{feff}root: ~/modèles\r\nport: 1\r\n";
         for bytes in [
             Vec::from(text),
@@ -378,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn deep_files_are_refused() {
+    fn deeply_nested_files_are_refused() {
         assert!(
             read(format!("label: {}", "[".repeat(400_000)), &[], "")
                 .unwrap_err()
@@ -399,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_name_the_key() {
+    fn configuration_errors_name_the_key() {
         for (text, says) in [
             ("rpcPort: 1", "Did you mean 'rpc_port'?"),
             ("rpc_port: yes", "YAML: rpc_port: invalid value 'yes'"),

@@ -1,4 +1,4 @@
-//! Keeps the examples in `--help` fit to be copied.
+//! Keeps the examples in `--help` unwrapped, so that they can be copied into a shell.
 //!
 //! clap wraps the text after the options at the terminal's width, which splits an example into several shell commands.
 //! It does not wrap a template, so that text goes there: indented lines as they are written, and prose wrapped here.

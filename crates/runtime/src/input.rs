@@ -39,9 +39,9 @@ pub fn read_text(path: &Path, max_bytes: u64) -> Result<String, String> {
 /// What a program writes at a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PathKind {
-    /// Created with its parents.
+    /// A directory, which is created together with its parents.
     Directory,
-    /// Created in an existing directory.
+    /// A file, which is created in an existing directory.
     File,
 }
 
@@ -75,7 +75,8 @@ pub fn check_writable(path: &Path, kind: PathKind) -> Result<(), String> {
     ))
 }
 
-/// Falls back to the real user, because the system call filter of an old systemd rejects `faccessat2` with EPERM.
+/// Runs an access check as the effective user. It falls back to the real user on EPERM, with which the system call
+/// filter of an old systemd rejects `faccessat2`.
 fn as_effective_user(
     check: impl Fn(rustix::fs::AtFlags) -> rustix::io::Result<()>,
 ) -> rustix::io::Result<()> {
@@ -122,7 +123,7 @@ mod tests {
     use rustix::{fs::AtFlags, io::Errno};
 
     #[test]
-    fn only_a_filtered_system_call_is_repeated_for_the_real_user() {
+    fn access_check_falls_back_to_the_real_user_only_on_eperm() {
         for (error, expected) in [(Errno::PERM, Ok(())), (Errno::ACCESS, Err(Errno::ACCESS))] {
             let check = |flags: AtFlags| if flags.is_empty() { Ok(()) } else { Err(error) };
             assert_eq!(as_effective_user(check), expected);

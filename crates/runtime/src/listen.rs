@@ -4,7 +4,7 @@ use std::io;
 use std::net::{IpAddr, TcpListener, ToSocketAddrs};
 use std::time::{Duration, Instant};
 
-/// Long enough that a supervisor's limit on rapid restarts is never reached.
+/// How long to wait for a name. It is long enough that a supervisor's limit on rapid restarts is never reached.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY: Duration = Duration::from_millis(500);
 

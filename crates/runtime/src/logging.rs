@@ -55,7 +55,7 @@ pub fn init(format: LogFormat, filter: &str, default: &str) -> Result<(), String
     Ok(())
 }
 
-/// Lines that were lost because standard error was blocked or failed.
+/// The number of lines that were lost because standard error was blocked or failed.
 pub fn dropped_lines() -> u64 {
     QUEUE.dropped()
 }
@@ -80,7 +80,8 @@ fn start_writer() -> io::Result<()> {
             }
         }
     })?;
-    // The default hook would block, and so keep a failed part from ending the process.
+    // The default panic hook could block on standard error, which would keep a failed component from ending the
+    // process.
     std::panic::set_hook(Box::new(|panic| {
         let (thread, trace) = (std::thread::current(), Backtrace::capture());
         let mut text = format!("thread '{}' {panic}\n", thread.name().unwrap_or_default());
@@ -91,17 +92,18 @@ fn start_writer() -> io::Result<()> {
         QUEUE.flush(FLUSH_TIMEOUT);
     }));
     extern "C" fn at_exit() {
-        // On a new thread, because this one's thread-local values are gone.
+        // Flush on a new thread, because the exiting thread's thread-local values are already destroyed.
         let _ = std::thread::Builder::new()
             .spawn(flush)
             .map(|thread| thread.join());
     }
-    // SAFETY: the handler is a plain function that lives as long as the process.
+    // SAFETY: `at_exit` is an `extern "C"` function without arguments or captured state, so the pointer stays valid
+    // until the process exits.
     unsafe { libc::atexit(at_exit) };
     Ok(())
 }
 
-/// Blocks even if another process has made the descriptor non-blocking.
+/// A writer to standard error that blocks even if another process has made the descriptor non-blocking.
 struct Stderr;
 
 impl Write for Stderr {
@@ -121,7 +123,7 @@ impl Write for Stderr {
     }
 }
 
-/// Receives one whole event per write.
+/// A writer that adds to the log queue. Each write must be one whole event.
 struct Queued;
 
 impl Write for Queued {
@@ -189,7 +191,7 @@ impl<'w> FormatFields<'w> for EscapedFields {
     }
 }
 
-/// Receives one whole event per write.
+/// A writer that escapes unsafe characters in JSON. Each write must be one whole event.
 struct EscapedJson<W>(W);
 
 impl<W: Write> Write for EscapedJson<W> {
@@ -209,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wrong_level_does_not_silence_the_log() {
+    fn misspelled_log_level_does_not_silence_the_log() {
         for (given, read, suspicious) in [
             ("WARNING", "warn", false),
             ("debug, h2=warning", "debug,h2=warn", false),
@@ -223,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn outside_text_cannot_forge_lines() {
+    fn untrusted_text_cannot_forge_log_lines() {
         let text = "é\r\nERROR \x1b[2J\u{9b}\u{202e}";
         for format in [LogFormat::Text, LogFormat::Json] {
             let (file, path) = tempfile::NamedTempFile::new().unwrap().into_parts();

@@ -52,9 +52,10 @@ impl Signals {
     }
 }
 
-/// Keeps SIGHUP from ending the process. A service calls it first thing, because handlers need a runtime.
+/// Keeps SIGHUP from ending the process. A service calls this at startup, because the real handler can be installed
+/// only once a runtime exists.
 pub fn ignore_hangups() {
-    // SAFETY: ignoring a signal runs no code.
+    // SAFETY: `SIG_IGN` installs no handler, so no code runs in signal context, and the call takes no pointers.
     unsafe { libc::signal(libc::SIGHUP, libc::SIG_IGN) };
 }
 

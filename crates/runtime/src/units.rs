@@ -6,7 +6,7 @@ use std::time::Duration;
 
 const SECOND: u64 = 1000;
 
-/// Bytes. `KB` to `PB` are powers of 1000; `KiB`, `Ki` and `K` are powers of 1024. Case is ignored.
+/// Parses a size in bytes. `KB` to `PB` are powers of 1000; `KiB`, `Ki` and `K` are powers of 1024. Case is ignored.
 pub fn size(text: &str) -> Result<u64, String> {
     let (number, unit) = split(text);
     let bytes = byte_unit(&unit.to_ascii_lowercase()).and_then(|unit| scale(number, unit));
@@ -18,7 +18,7 @@ pub fn positive_size(text: &str) -> Result<u64, String> {
     nonzero(size(text)?)
 }
 
-/// Bytes per second: a [`size`] with an optional `/s`, or bits as in `10Gbit` and `10Gbps`.
+/// Parses a rate in bytes per second: a [`size`] with an optional `/s`, or bits as in `10Gbit` and `10Gbps`.
 pub fn rate(text: &str) -> Result<u64, String> {
     let (number, unit) = split(text);
     let unit = unit
@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_and_rates() {
+    fn sizes_and_rates_parse_with_units_and_reject_invalid_text() {
         for (text, bytes) in [
             ("4_096", 4096),
             ("500MB", 500_000_000),

@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-/// The release. It omits the commit, so that a commit recompiles no library. [`version`] has both.
+/// The release number. It omits the commit, so that a new commit does not recompile libraries. [`version`] has both.
 pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "+unknown");
 
 static OF_PROGRAM: OnceLock<&str> = OnceLock::new();

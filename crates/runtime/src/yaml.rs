@@ -13,19 +13,19 @@ use std::{
     rc::Rc,
 };
 
-/// Most levels of lists and mappings.
+/// The maximum nesting depth of lists and mappings.
 pub const MAX_DEPTH: usize = 32;
-/// Most keys and values in a file, with aliases expanded.
+/// The maximum number of keys and values in a file, with aliases expanded.
 pub const MAX_VALUES: usize = 1_000_000;
-/// Most text in a file, with aliases expanded.
+/// The maximum size of the text in a file, with aliases expanded.
 pub const MAX_TEXT_BYTES: usize = 32 << 20;
-/// The parser takes quadratic time in their number.
+/// The maximum number of `%TAG` directives, because parsing time is quadratic in their number.
 const MAX_TAG_DIRECTIVES: usize = 100;
 
 /// A value and its position.
 #[derive(Clone, Debug)]
 pub struct Node {
-    /// Counts from 1.
+    /// The line on which the value starts, counted from 1.
     pub line: u64,
     /// The value.
     pub kind: Kind,
@@ -36,11 +36,11 @@ pub struct Node {
 /// The content of a [`Node`].
 #[derive(Clone, Debug)]
 pub enum Kind {
-    /// As written: `1.10` is not a number.
+    /// A scalar's text as it was written. For example, `1.10` is not converted to a number.
     Scalar(Rc<str>),
     /// A list.
     List(Rc<[Node]>),
-    /// In the order of the file, including repeated keys. Merge keys (`<<`) are resolved.
+    /// A mapping's entries in the order of the file, including repeated keys. Merge keys (`<<`) are resolved.
     Map(Rc<[(Rc<str>, Node)]>),
 }
 
@@ -51,8 +51,8 @@ impl Node {
         self.is_plain && matches!(&self.kind, Kind::Scalar(text) if is_null(text))
     }
 
-    /// With unquoted numbers and booleans resolved, except in nested mappings: those hold labels, where `2.10` is not
-    /// `2.1`. The last of repeated keys wins.
+    /// Converts the value to JSON. Unquoted numbers and booleans get their types, except in nested mappings: those hold
+    /// labels, and the label `2.10` differs from `2.1`. The last of repeated keys wins.
     pub(crate) fn to_json(&self) -> Value {
         self.to_json_within(0)
     }
@@ -103,7 +103,7 @@ pub fn documents(text: &str) -> Result<Vec<Node>, String> {
 
 struct Reader<'a> {
     events: Events<'a>,
-    /// Each with its number of values and bytes.
+    /// The anchored nodes by name, each with the number of values and bytes that it expands to.
     anchors: HashMap<String, (Node, usize, usize)>,
     values: usize,
     bytes: usize,
@@ -176,7 +176,7 @@ impl Reader<'_> {
     }
 }
 
-/// `items` alternates between keys and values.
+/// Builds a mapping from `items`, which alternates between keys and values, and resolves its merge keys.
 fn mapping(items: &[Node]) -> Result<Kind, String> {
     let (mut entries, mut merged) = (Vec::new(), Vec::new());
     for [key, value] in items.as_chunks().0 {

@@ -14,7 +14,7 @@ const STATE_AT: usize = 17;
 const UID_AT: usize = 80;
 const INODE_AT: usize = 84;
 
-/// The user id. The kernel responds within the call, so this does not block.
+/// The id of the user who owns the peer's socket. The kernel responds during the send call, so this does not block.
 pub(super) fn of_peer(connection: &Connection) -> io::Result<u32> {
     let (SocketAddr::V4(peer), SocketAddr::V4(local)) = (connection.peer, connection.local) else {
         return Err(io::Error::other("it does not use IPv4"));
@@ -46,7 +46,8 @@ pub(super) fn of_peer(connection: &Connection) -> io::Result<u32> {
     if !response[TYPE_AT..].starts_with(&SOCK_DIAG_BY_FAMILY.to_ne_bytes()) {
         return Err(io::Error::from_raw_os_error(-i32::from_ne_bytes(word(ERROR_AT))));
     }
-    // The kernel reports root for a closed socket, and a listener on the same port in place of one that is gone.
+    // Reject two misleading responses. The kernel reports root as the owner of a closed socket, and if the socket is
+    // gone, it may describe a listener on the same port instead.
     if word(INODE_AT) == [0; 4] || response[STATE_AT] == TCP_LISTEN {
         return Err(io::Error::other("the caller has closed it"));
     }

@@ -3,7 +3,7 @@
 use parking_lot::{Condvar, Mutex};
 use std::{io::Write, time::Duration};
 
-/// About 20,000 lines. As much again can be in the write that is blocked.
+/// The buffer's size, which holds about 20,000 lines. A blocked write can hold the same amount in addition.
 const MAX_BYTES: usize = 4 << 20;
 
 #[derive(Default)]
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_line_is_written_whole_or_counted() {
+    fn every_line_is_written_whole_or_counted_as_dropped() {
         let (queue, line) = (Queue::default(), vec![b'x'; MAX_BYTES / 3]);
         (0..5).for_each(|_| queue.push(&line));
         queue.flush(Duration::from_millis(1));

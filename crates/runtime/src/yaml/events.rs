@@ -4,7 +4,7 @@ use mooncake_proto::text::cut;
 use std::{ffi::CStr, mem::MaybeUninit};
 
 pub(super) enum Event {
-    /// `is_plain`: it may stand for null, a number or a boolean.
+    /// A scalar. If `is_plain` is true, its text may stand for null, a number or a boolean.
     Scalar {
         text: String,
         is_plain: bool,
@@ -12,12 +12,13 @@ pub(super) enum Event {
     Alias(String),
     List,
     Map,
-    /// Of a list, a mapping or the text.
+    /// The end of a list, a mapping or the whole text.
     End,
 }
 
 pub(super) struct Events<'a> {
-    /// Initialized. It points to itself, so it must not move.
+    /// The initialized parser, which this value owns. It is on the heap because it points to itself, and so must not
+    /// move.
     parser: *mut unsafe_libyaml::yaml_parser_t,
     text: &'a str,
 }
@@ -25,7 +26,8 @@ pub(super) struct Events<'a> {
 impl<'a> Events<'a> {
     pub(super) fn new(text: &'a str) -> Self {
         let parser = Box::into_raw(Box::<unsafe_libyaml::yaml_parser_t>::new_uninit()).cast();
-        // SAFETY: the first call initializes the allocation, and `text` outlives the parser.
+        // SAFETY: `parser` is a new allocation that nothing else refers to, and the first call initializes it. The
+        // parser keeps a pointer to `text`, which `Events` borrows for as long as it owns the parser.
         unsafe {
             assert!(unsafe_libyaml::yaml_parser_initialize(parser).ok);
             unsafe_libyaml::yaml_parser_set_encoding(parser, unsafe_libyaml::YAML_UTF8_ENCODING);
@@ -34,11 +36,12 @@ impl<'a> Events<'a> {
         Self { parser, text }
     }
 
-    /// The next event, the anchor that it defines, and its line. The bounds of documents are skipped.
+    /// The next event, the anchor that it defines, and its line. Events that start or end a document are skipped.
     pub(super) fn next(&mut self) -> Result<(Event, Option<String>, u64), String> {
         loop {
             let mut raw = MaybeUninit::uninit();
-            // SAFETY: the parser is initialized, and on success so is the event. It is copied before it is freed.
+            // SAFETY: `self` owns the initialized parser, and is borrowed exclusively. A successful parse initializes
+            // the local `raw`. `copy` takes owned copies of its strings before `yaml_event_delete` frees them.
             let event = unsafe {
                 if !unsafe_libyaml::yaml_parser_parse(self.parser, raw.as_mut_ptr()).ok {
                     return Err(self.error());
@@ -54,7 +57,8 @@ impl<'a> Events<'a> {
     }
 
     fn error(&self) -> String {
-        // SAFETY: the parser is initialized, and its messages are null or static C strings.
+        // SAFETY: `self` owns the initialized parser, which cannot change while `self` is borrowed. Its `problem` and
+        // `context` pointers are null or static C strings.
         let (parser, problem, context) = unsafe {
             let parser = &*self.parser;
             (
@@ -96,7 +100,8 @@ impl<'a> Events<'a> {
 
 impl Drop for Events<'_> {
     fn drop(&mut self) {
-        // SAFETY: `new` allocated and initialized the parser, and nothing uses it afterwards.
+        // SAFETY: `new` allocated `self.parser` with a `Box` and initialized it. `self` is its only owner, and frees it
+        // only here.
         unsafe {
             unsafe_libyaml::yaml_parser_delete(self.parser);
             drop(Box::from_raw(self.parser));
@@ -108,7 +113,8 @@ impl Drop for Events<'_> {
 /// `raw` must come from the parser and not have been freed.
 unsafe fn copy(raw: &unsafe_libyaml::yaml_event_t) -> Result<Option<(Event, Option<String>, u64)>, String> {
     let (data, line) = (&raw.data, raw.start_mark.line + 1);
-    // SAFETY: the type says which field of the union is set. Its strings are null or valid.
+    // SAFETY: each arm reads only the union field that `raw.type_` says is set. The caller guarantees that the event
+    // has not been freed, so its string pointers are null or valid.
     let (mut event, anchor, tag) = unsafe {
         match raw.type_ {
             unsafe_libyaml::YAML_SCALAR_EVENT => {
@@ -162,6 +168,6 @@ unsafe fn copy(raw: &unsafe_libyaml::yaml_event_t) -> Result<Option<(Event, Opti
 /// # Safety
 /// `text` must be null or a C string.
 unsafe fn string(text: *const u8) -> Option<String> {
-    // SAFETY: see above.
+    // SAFETY: `text` is not null here, so the caller guarantees that it is a valid C string. It is copied immediately.
     (!text.is_null()).then(|| unsafe { CStr::from_ptr(text.cast()) }.to_string_lossy().into())
 }

@@ -15,9 +15,10 @@ fn git(args: &[&str]) -> Option<String> {
     output.status.success().then(|| text.trim().to_owned())
 }
 
-/// Adds to `inputs` the files that change with the commit.
+/// Returns the short id of the current commit. It also appends to `inputs` an `include_bytes!` of each git file that
+/// changes with the commit, so that Cargo rebuilds after a change.
 fn commit(inputs: &mut String) -> Option<String> {
-    // The sources may have been unpacked inside another repository.
+    // Check that git tracks this package, because the sources may have been unpacked inside an unrelated repository.
     git(&["ls-files", "--error-unmatch", "Cargo.toml"])?;
     let branch = git(&["symbolic-ref", "HEAD"]).unwrap_or("HEAD".into());
     for file in ["HEAD", "logs/HEAD", &branch, "reftable/tables.list"] {
