@@ -20,7 +20,7 @@ use url::Url;
 
 /// The number of passes over the endpoints: enough to outlast an election.
 const ROUNDS: u32 = 5;
-/// The pause after the first pass. It doubles with each.
+/// The pause after the first pass over the endpoints. It doubles after each further pass.
 const ROUND_PAUSE: Duration = Duration::from_millis(200);
 /// The longest pause that a master may ask for.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -52,7 +52,7 @@ struct Endpoint {
 enum Attempt<T> {
     Success(T),
     Refused(Error),
-    /// The error, and how long the server asks to wait.
+    /// The request can be retried. Holds the error, and the delay that the server asked for.
     Retry(String, Option<Duration>),
 }
 
@@ -80,7 +80,7 @@ impl Client {
         })
     }
 
-    /// Each endpoint's HTTP client, for single requests. It does not send the token.
+    /// Each endpoint's URL and HTTP client, for requests without retries. These clients do not send the token.
     pub fn clients(&self) -> impl Iterator<Item = (&Url, &reqwest::Client)> {
         self.endpoints
             .iter()
@@ -119,7 +119,7 @@ impl Client {
         let began = Instant::now();
         loop {
             match self.call(Method::POST, path, &[], Some(body), extra).await {
-                // The leader's timeout expires before this one, unless leadership changes.
+                // The leader's own listing timeout ends this loop first, unless leadership changes.
                 Err(error) if error.has_fault(STILL_LISTING) && began.elapsed() < 2 * LISTING_TIMEOUT => {}
                 other => return other,
             }
@@ -193,7 +193,8 @@ impl Client {
             let mut pause = backoff::delay(round + 1, ROUND_PAUSE, PAUSE_MAX);
             for n in 0..self.endpoints.len() {
                 let index = (first + n) % self.endpoints.len();
-                // Once the others have failed too, a master that is only very slow gets its whole timeout.
+                // Abandon a frozen master only in the first round, while others are untried. After that, a master that
+                // is merely very slow gets its whole timeout.
                 let has_alternative = round == 0 && n + 1 < self.endpoints.len();
                 let endpoint = &self.endpoints[index];
                 let tried = tokio::select! {
@@ -255,10 +256,12 @@ impl Endpoint {
         }
     }
 
-    /// Once a response that was due after `due` is late, sends copies of the request until one gets a final response.
+    /// Hedges a request: once its response, expected after `due`, is late, sends duplicates until one gets a final
+    /// response.
     ///
-    /// A balancer may have sent the original to a frozen master, which no probe can reveal. The original occupies its
-    /// connection, so a copy is balanced anew. A copy of a long poll does not wait, since that time has passed.
+    /// A load balancer may have sent the original to a frozen master, which no probe can reveal. The original still
+    /// occupies its connection, so a duplicate is balanced anew. A duplicate of a long poll omits `wait`, because that
+    /// time has already passed.
     async fn hedge<T: DeserializeOwned>(
         &self,
         method: &Method,
@@ -399,7 +402,7 @@ fn classify<T: DeserializeOwned>(status: StatusCode, body: &[u8], after: Option<
         || status == StatusCode::REQUEST_TIMEOUT;
     match problem {
         Some(problem) if is_still_listing(&problem) => Attempt::Refused(Error::Refused(Box::new(problem))),
-        // A retry settles an unknown outcome.
+        // Also retry if the outcome is unknown, because every request is safe to repeat.
         _ if elsewhere || code == Some(ProblemCode::OutcomeUnknown) => {
             let detail = problem.map_or_default(|p| format!(": {}", p.detail));
             Attempt::Retry(format!("answered {status}{detail}"), after)

@@ -10,7 +10,7 @@ use rustls::pki_types::{CertificateDer, pem::PemObject};
 /// The authorities that a client trusts, and the token that it sends.
 #[derive(Clone, Debug, Default)]
 pub struct Credentials {
-    /// Empty to trust the system's.
+    /// The trusted certificate authorities. If this is empty, the system's are trusted.
     pub authorities: Vec<CertificateDer<'static>>,
     /// The server is a node, whose certificate need not name its address.
     is_for_upload: bool,
@@ -18,7 +18,7 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// From PEM certificates and a token.
+    /// Creates credentials from PEM certificates of authorities, and a token.
     pub fn new(authorities: &str, token: &str) -> Result<Self> {
         let mut credentials = Self {
             authorities: Result::from_iter(CertificateDer::pem_slice_iter(authorities.as_bytes()))
@@ -29,7 +29,7 @@ impl Credentials {
         Ok(credentials)
     }
 
-    /// Takes the first line of `token` that is no comment. An error names its `origin`.
+    /// Sets the token to the first line of `token` that is not empty or a comment. `origin` names the text in errors.
     pub fn set_token(&mut self, token: &str, origin: &str) -> Result<()> {
         // An admin token file can hold comments, and a second token during a rotation.
         let token = token
@@ -56,7 +56,7 @@ impl Credentials {
             .extend(CertificateDer::pem_slice_iter(pem.as_bytes()).flatten());
     }
 
-    /// For uploads to a node.
+    /// A copy of these credentials for uploads to a node, whose certificate need not name its address.
     pub fn for_upload(&self) -> Self {
         Self {
             is_for_upload: true,

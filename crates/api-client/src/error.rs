@@ -9,16 +9,16 @@ use mooncake_proto::{
 /// The result of a request.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Why a request failed. Outside text in its messages is escaped.
+/// Why a request failed. Text from the server or the user is escaped in the messages.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The server refused it.
+    /// The server refused the request.
     #[error("{}", describe_problem(.0, ""))]
     Refused(Box<Problem>),
     /// No endpoint gave a usable response. Each item names an endpoint and its last error.
     #[error("no master could serve the request:{}", String::from_iter(.0.iter().map(|why| format!("\n  {why}"))))]
     Unreachable(Vec<String>),
-    /// It cannot be made as it is.
+    /// The request or the client's settings are invalid.
     #[error("{0}")]
     Invalid(String),
 }
@@ -45,7 +45,7 @@ pub fn describe_problem(problem: &Problem, remedy: &str) -> String {
         _ if problem.errors.iter().any(|fault| fault.code == "unknown_member") => {
             " the masters may be too old for this option".into()
         }
-        // Their detail only repeats or counts the errors.
+        // For these codes, the detail only repeats or counts the validation errors.
         ProblemCode::InvalidRequest | ProblemCode::InvalidJson if !problem.errors.is_empty() => String::new(),
         _ => format!(" {}", escape(&problem.detail)),
     };

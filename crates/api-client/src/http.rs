@@ -14,7 +14,7 @@ use std::{
 };
 use url::Url;
 
-/// Short, so that a dead master does not delay the attempt at the next one.
+/// The connect timeout. It is short, so that a dead master does not delay the attempt at the next one.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An HTTP client for this machine's loopback, and one that uses proxies. Neither sends the token.
@@ -101,7 +101,7 @@ pub fn describe(error: reqwest::Error) -> String {
 
 fn tls_error<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a rustls::Error> {
     match error.downcast_ref::<io::Error>() {
-        // Its `source` skips the error that it wraps.
+        // Use `get_ref`, because `io::Error::source` skips the wrapped error.
         Some(wrapper) => tls_error(wrapper.get_ref()?),
         None => error.downcast_ref().or_else(|| tls_error(error.source()?)),
     }

@@ -11,7 +11,7 @@ use mooncake_proto::{
 const MIN_PREFIX_DIGITS: usize = 4;
 
 impl Client {
-    /// The versions that the name matches, and the others of the same model.
+    /// Returns the versions that the name matches, and all versions of the model that it refers to.
     pub async fn find_models(&self, text: &str) -> Result<(Vec<ModelView>, Vec<ModelView>)> {
         let (readings, mut others) = (Reading::all(text), Vec::new());
         for is_exact in [true, false] {
@@ -49,7 +49,8 @@ impl Client {
         Ok(all.iter().filter(is_meant).cloned().collect())
     }
 
-    /// By revision, or else by an abbreviation or the commit id that engines see, or else by branch or tag.
+    /// Selects the versions that match the reading's revision. It tries the exact revision, then an abbreviation or the
+    /// commit id that engines see, and then a branch or tag.
     async fn select(&self, reading: &Reading<'_>, versions: &[ModelView]) -> Result<Vec<ModelView>> {
         let those = |test: &dyn Fn(&ModelView) -> bool| {
             Vec::from_iter(versions.iter().filter(|view| test(view)).cloned())
@@ -65,7 +66,7 @@ impl Client {
         else {
             return Ok(exact);
         };
-        // A commit's label also abbreviates the revisions of its subsets.
+        // Try an exact label first, because a short commit id would also match the revisions of the commit's subsets.
         let labeled = those(&|view| {
             mooncake_proto::names::label(&view.model_ref, None)
                 == format!("{}@{revision}", view.model_ref.model_id)
@@ -93,7 +94,7 @@ impl Client {
         }))
     }
 
-    /// The versions that a delta base can mean. Of several, those on `main` are preferred.
+    /// The versions that `text` can mean as the base of a delta. If there are several, those on `main` are preferred.
     pub async fn find_bases(&self, text: &str) -> Result<Vec<ModelRef>> {
         let mut versions = self.find_models(text).await?.0;
         if versions.len() > 1 {

@@ -24,30 +24,30 @@ const NO_BODY: Option<&()> = None;
 /// Which jobs to list.
 #[derive(Clone, Debug, Default)]
 pub struct JobFilter {
-    /// Their status.
+    /// Only jobs with this status.
     pub status: Option<JobStatus>,
-    /// A node that they name.
+    /// Only jobs that name this node.
     pub node: Option<String>,
-    /// Their model's id.
+    /// Only jobs of this model.
     pub model_id: Option<String>,
-    /// The start of their id.
+    /// Only jobs whose id starts with this.
     pub id_prefix: Option<String>,
-    /// The pin that they belong to.
+    /// Only jobs that belong to this pin.
     pub pin: Option<String>,
-    /// RFC 3339: the earliest time of their creation.
+    /// Only jobs that were created at or after this RFC 3339 time.
     pub created_since: Option<String>,
 }
 
 /// Which model versions to list.
 #[derive(Clone, Debug, Default)]
 pub struct ModelFilter {
-    /// Their id.
+    /// Only versions of this model.
     pub model_id: Option<String>,
-    /// A node on which they have a placement.
+    /// Only versions that have a placement on this node.
     pub node: Option<String>,
-    /// The time for which they have not been used or requested.
+    /// Only versions that have not been used or requested for this long.
     pub unused_for: Option<Duration>,
-    /// The caller needs no placements, except the one on `node`. In a large fleet they are most of the response.
+    /// Whether to omit all placements except the one on `node`. In a large fleet, they are most of the response.
     pub is_brief: bool,
 }
 
@@ -131,12 +131,12 @@ impl Client {
             .await
     }
 
-    /// Tells a master that a backup has reached its file.
+    /// Tells a master that a backup has been saved to its file.
     pub async fn report_backup_saved(&self) -> Result<Recorded> {
         self.post(&["cluster", "snapshot", "saved"], NO_BODY).await
     }
 
-    /// Tells a master that a drill could not heal its fault on the master `id`.
+    /// Tells a master that a drill could not undo the failure that it injected on the master `id`.
     pub async fn report_heal_failed(&self, id: u64) -> Result<Recorded> {
         self.post(&["cluster", "drill", "heal-failed", &id.to_string()], NO_BODY)
             .await
@@ -201,7 +201,7 @@ impl Client {
         for status in UNFINISHED {
             (filter.status, filter.node) = (Some(status), node.map(String::from));
             let page = self.jobs(&filter, u32::MAX).await?;
-            // A job can advance between two requests.
+            // Drop earlier entries of the same jobs, because a job can change its status between two requests.
             jobs.retain(|old| page.jobs.iter().all(|new| new.job_id != old.job_id));
             jobs.extend(page.jobs);
         }
@@ -261,7 +261,7 @@ impl Client {
                 ("page_token", all.next_page_token.clone()),
             ]);
             let page: ModelList = match self.get(&["models"], &query).await {
-                // Masters of 0.7.0 send every placement.
+                // Masters of 0.7.0 refuse `brief`, so retry without it and receive every placement.
                 Err(error)
                     if error.is(ProblemCode::InvalidParameter) && std::mem::take(&mut filter.is_brief) =>
                 {
@@ -285,7 +285,8 @@ impl Client {
 
     /// A version's stored manifest, with at most `max_files` files.
     pub async fn manifest(&self, model: &ModelRef, max_files: usize) -> Result<ManifestSpec> {
-        /// The most that the route allows, because a large manifest is decoded for every page.
+        /// The largest page that the route allows. Few pages are best, because the master decodes the whole manifest
+        /// for each.
         const PAGE_FILES: usize = 1000;
         fn ids(file: &mut FileSpec) -> &mut Vec<String> {
             file.artifact
@@ -469,12 +470,13 @@ impl Client {
         self.post(&["pins", name, "transfer"], Some(request)).await
     }
 
-    /// Says on which nodes engines use a pin.
+    /// Reports the nodes on which engines use each version of a pin.
     pub async fn set_pin_use(&self, name: &str, request: &PinUse) -> Result<PinDetails> {
         self.post(&["pins", name, "use"], Some(request)).await
     }
 
-    /// Deletes a pin, if it has the owner and generation in `owned`. `None` if it is gone, as after a lost response.
+    /// Deletes a pin. With `owned`, the pin must have that owner and generation. Returns `None` if the pin is already
+    /// gone, as after a lost response.
     pub async fn delete_pin(&self, name: &str, owned: Option<(&str, u64)>) -> Result<Option<PinView>> {
         let (owner, generation) = owned
             .map(|(owner, generation)| (owner.into(), generation.to_string()))
@@ -511,7 +513,7 @@ impl Client {
         self.post(&["cluster", "confirm-tokens"], None::<&()>).await
     }
 
-    /// Revokes a token. `None` if it is gone, as after a lost response.
+    /// Revokes a token. Returns `None` if the token is already gone, as after a lost response.
     pub async fn revoke_token(&self, name: &str) -> Result<Option<TokenDetails>> {
         match self.delete(&["tokens", name], &[]).await {
             Err(error) if error.is(ProblemCode::TokenNotFound) => Ok(None),
@@ -544,7 +546,7 @@ impl Client {
         self.post(&["teams", team, "quota"], Some(request)).await
     }
 
-    /// From a node: its staged models and pins.
+    /// Asks a node for its staged models and pins.
     pub async fn catalog(&self) -> Result<NodeCatalog> {
         self.get(&["catalog"], &[]).await
     }
@@ -562,19 +564,20 @@ impl Client {
         .await
     }
 
-    /// From a node: its running transfers.
+    /// Asks a node for its running transfers.
     pub async fn transfers(&self) -> Result<NodeTransfers> {
         self.get(&["transfers"], &[]).await
     }
 
-    /// Tells a node that an engine waits for a pin or model. That lasts for a few seconds.
+    /// Tells a node that an engine waits for a pin or model. The node remembers that for a few seconds.
     pub async fn announce_wait(&self, name: &str) -> Result<()> {
         self.get(&["transfers"], &[("awaited", name.to_owned())])
             .await
             .map(|IgnoredAny| ())
     }
 
-    /// Tells a node that the version in this directory, relative to its root, was asked for. Eviction takes it later.
+    /// Tells a node that the version at `path`, relative to its root, was used. The node then evicts it later than
+    /// others.
     pub async fn record_use(&self, path: &str) -> Result<()> {
         self.get(&["transfers"], &[("used", path.to_owned())])
             .await
@@ -596,7 +599,7 @@ impl Client {
     }
 }
 
-/// Masters of 0.7.0 do not name the node.
+/// Fills in the node's id, which masters of 0.7.0 omit from the response.
 fn of_node(id: &NodeId, labels: NodeLabels) -> NodeLabels {
     NodeLabels {
         node_id: id.to_string(),
