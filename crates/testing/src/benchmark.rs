@@ -3,8 +3,8 @@
 use anyhow::Result;
 use std::process::ExitCode;
 
-/// How a benchmark ends: 0 where all holds that it promises (true), 2 where something does not, 1 where it could not
-/// be measured.
+/// The exit code of a benchmark: 0 if it met all of its targets (`Ok(true)`), 2 if it missed one, and 1 if it could not
+/// measure.
 pub fn exit_code(measured: Result<bool>) -> ExitCode {
     match measured {
         Ok(true) => ExitCode::SUCCESS,
@@ -16,7 +16,7 @@ pub fn exit_code(measured: Result<bool>) -> ExitCode {
     }
 }
 
-/// The value below which the share `p` of the sorted ones is, by the nearest rank.
+/// The nearest-rank percentile of `sorted`, where `p` is a fraction from 0 to 1.
 pub fn percentile<T: Copy + Default>(sorted: &[T], p: f64) -> T {
     let rank = (p * sorted.len() as f64).ceil() as usize;
     sorted

@@ -1,15 +1,15 @@
-//! Checkouts may share a target directory.
+//! Checks that several checkouts can share one Cargo target directory.
 
 use std::{fs, process::Command};
 
 #[test]
-fn a_checkout_never_runs_the_build_of_another() {
+fn checkouts_that_share_a_target_directory_each_run_their_own_build() {
     let root = tempfile::tempdir().unwrap();
     for name in ["first", "second"] {
         let checkout = root.path().join(name);
         fs::create_dir_all(checkout.join("src")).unwrap();
         fs::create_dir(checkout.join(".cargo")).unwrap();
-        // Not `fs::copy`: a process that another test forks meanwhile would keep the script open for writing.
+        // Use `cp`, not `fs::copy`: a process that another test forks meanwhile would keep the script open for writing.
         let mut copy = Command::new("cp");
         copy.args(["../../.cargo/config.toml", "../../.cargo/rustc.sh"]);
         assert!(copy.arg(checkout.join(".cargo")).status().unwrap().success());

@@ -1,4 +1,4 @@
-//! Test data in bulk. This crate is always optimised, unlike those that call it.
+//! Generates large amounts of test data. This is fast because this crate is always optimized, unlike its callers.
 
 use rand::RngExt;
 
@@ -34,7 +34,7 @@ pub fn add_noise(bytes: &mut [u8], seed: u64) {
     }
 }
 
-/// This many normally distributed BF16 numbers.
+/// The bytes of `count` random BF16 numbers with a roughly normal distribution.
 pub fn normal_bf16(count: usize) -> Vec<u8> {
     let mut rng = rand::rng();
     let mut number = || {
@@ -44,7 +44,7 @@ pub fn normal_bf16(count: usize) -> Vec<u8> {
     (0..count).flat_map(|_| number()).collect()
 }
 
-/// Moves this share of the 16-bit words by up to `units`.
+/// Adds or subtracts up to `units` in a random fraction `share` of the 16-bit words.
 pub fn perturb(bytes: &mut [u8], share: f64, units: i16) {
     let mut rng = rand::rng();
     for word in bytes.as_chunks_mut().0 {

@@ -1,7 +1,7 @@
-//! Disks that fail: ext4 on a loop device of its own, which loses power, hangs or runs full.
+//! Disks for failure tests: a filesystem on its own loop device, which can lose power, hang or fill up.
 //!
-//! Needs root, `mount` and `mkfs.ext4`. Guaranteed: after [`shut_down`] nothing that was not synced before reaches
-//! the image. Not covered: a device that lies about its own cache, torn sectors.
+//! This needs root, `mount` and `mkfs.ext4`. After [`shut_down`], no unsynced data reaches the image. It does not
+//! simulate torn sectors, or a device that falsely reports its cache as flushed.
 
 use crate::system::command;
 use anyhow::{Context, Result, ensure};
@@ -14,16 +14,17 @@ use std::{
 
 /// `_IOR('X', 125, u32)` of Linux's `ext4.h`.
 const FS_IOC_SHUTDOWN: rustix::ioctl::Opcode = rustix::ioctl::opcode::read::<u32>(b'X', 125);
-/// Drops the journal that is not on the disk yet, too.
+/// The shutdown flag that also discards the unwritten part of the filesystem's journal.
 const NO_LOG_FLUSH: u32 = 2;
 /// The root of the cgroup v1 block controller. Its limits also apply to the kernel's write-back threads.
 const BLKIO: &str = "/sys/fs/cgroup/blkio";
 const LOOP_MAJOR: u32 = 7;
 
-/// From now on nothing reaches the disk of this filesystem; what was never synced is lost.
+/// Simulates a power loss: no further write reaches this filesystem's disk, and all unsynced data is lost.
 pub fn shut_down(mount: &Path) -> Result<()> {
     let folder = File::open(mount)?;
-    // SAFETY: the request takes a pointer to a u32 that it only reads; `Setter` passes one to its own copy.
+    // SAFETY: `FS_IOC_SHUTDOWN` takes a pointer to a `u32`, which it only reads. `request` owns that `u32`, and
+    // `folder` keeps the descriptor open, for the whole call.
     unsafe {
         let request = rustix::ioctl::Setter::<FS_IOC_SHUTDOWN, u32>::new(NO_LOG_FLUSH);
         rustix::ioctl::ioctl(&folder, request)
@@ -31,7 +32,7 @@ pub fn shut_down(mount: &Path) -> Result<()> {
     }
 }
 
-/// Does nothing to a filesystem that is not frozen.
+/// Unfreezes the filesystem at `mount`. Does nothing if it is not frozen.
 pub fn thaw(mount: &Path) {
     let _ = command("fsfreeze", &["--unfreeze", &mount.to_string_lossy()], "");
 }
@@ -54,7 +55,8 @@ fn limit_rate(mount: &Path, bytes_per_s: u64) -> Result<()> {
     Ok(())
 }
 
-/// Call it before unmounting: the limits would outlast the mount and slow the device's next user.
+/// Removes the disk's rate limits. Call this before unmounting, because they would otherwise slow the device's next
+/// user.
 pub fn unthrottle(mount: &Path) {
     let rules = fs::read_to_string(format!("{BLKIO}/blkio.throttle.read_bps_device")).unwrap_or_default();
     if !rules.is_empty()
@@ -72,7 +74,7 @@ impl Drop for Frozen {
     }
 }
 
-/// A filesystem of its own, unmounted on drop.
+/// A filesystem on its own loop device, which is unmounted on drop.
 #[derive(Debug)]
 pub struct Disk {
     image: PathBuf,
@@ -82,7 +84,7 @@ pub struct Disk {
 impl Disk {
     /// Makes `<dir>/<name>.image` and mounts it at `<dir>/<name>`.
     pub fn create(dir: &Path, name: &str, size_bytes: u64) -> Result<Self> {
-        // Nothing is reserved for root, who runs the processes under test: full is full.
+        // Reserve no blocks for root. The processes under test run as root, and must see a full disk as full.
         Self::format(dir, name, size_bytes, "mkfs.ext4", &["-q", "-F", "-m", "0"])
     }
 
@@ -114,7 +116,8 @@ impl Disk {
         ];
         let disk = Self::format(dir, name, size_bytes, "mkfs.ext4", &options)?;
         fs::remove_dir(disk.mount.join("lost+found"))?;
-        // Otherwise the page cache would hold everything a second time, as part of the image.
+        // Use direct I/O for the loop device. Otherwise the page cache would hold everything a second time, as part of
+        // the image.
         let device = fs::canonicalize(format!("/sys/dev/block/{}", loop_device(&disk.mount)?))?;
         let device = Path::new("/dev").join(device.file_name().context("the loop device has no name")?);
         command("losetup", &["--direct-io=on", &device.to_string_lossy()], "")?;
@@ -134,7 +137,7 @@ impl Disk {
         Ok(disk)
     }
 
-    /// Where it is mounted.
+    /// The disk's mount point.
     pub fn path(&self) -> &Path {
         &self.mount
     }
@@ -146,12 +149,12 @@ impl Disk {
         Ok(())
     }
 
-    /// See [`shut_down`]. Processes that use it get I/O errors until they are ended.
+    /// Simulates a power loss with [`shut_down`]. Processes that use the disk get I/O errors from then on.
     pub fn lose_power(&self) -> Result<()> {
         shut_down(&self.mount)
     }
 
-    /// Every write blocks until the result is dropped. A process that is blocked cannot even be killed.
+    /// Makes every write block until the returned guard is dropped. A blocked process cannot even be killed.
     pub fn freeze(&self) -> Result<Box<dyn Send>> {
         command("fsfreeze", &["--freeze", &self.mount.to_string_lossy()], "")?;
         Ok(Box::new(Frozen(self.mount.clone())))
@@ -160,7 +163,7 @@ impl Disk {
     /// Unmounts and mounts it, as a restart of the machine does. No process may use it.
     pub fn power_cycle(&self) -> Result<()> {
         let unmount = || command("umount", &[&self.mount.display().to_string()], "");
-        // A checker may be hashing a file on it.
+        // Retry, because a checker may still be hashing a file on the disk.
         let mut retries = 0..100;
         while let Err(error) = unmount() {
             retries.next().ok_or(error)?;
@@ -172,7 +175,7 @@ impl Disk {
         self.mount()
     }
 
-    /// Takes all free space but about `leave_bytes`; removing the file gives it back.
+    /// Creates a file that takes all free space except about `leave_bytes`. Removing that file frees the space again.
     pub fn fill(&self, leave_bytes: u64) -> Result<PathBuf> {
         let path = self.mount.join(".filled-by-the-testbed");
         let mut file = File::options().create(true).append(true).open(&path)?;
@@ -181,7 +184,7 @@ impl Disk {
         let preallocate = rustix::fs::FallocateFlags::empty();
         let had = file.metadata()?.len();
         if take > 0 && rustix::fs::fallocate(&file, preallocate, had, take).is_err() && leave_bytes == 0 {
-            // The filesystem's own blocks come out of it too: write until it refuses.
+            // `fallocate` can fail because the filesystem's metadata needs space too, so write until the disk is full.
             let block = vec![0; 64 << 10];
             while file.write_all(&block).is_ok() {}
         }
@@ -194,7 +197,7 @@ impl Drop for Disk {
         unthrottle(&self.mount);
         let mount = self.mount.display().to_string();
         if command("umount", &[&mount], "").is_err() {
-            // Somebody still uses it; it goes when they do.
+            // The filesystem is still in use, so unmount it lazily.
             let _ = command("umount", &["-l", &mount], "");
         }
     }

@@ -1,8 +1,8 @@
-//! Imports between a crate's modules run one way.
+//! Checks that the modules of a crate import only from their own layer and from lower ones.
 
 use std::{fs, path::Path};
 
-/// From the bottom up. A module imports only from its own line and from earlier ones.
+/// The layers of `master`, lowest first, one per line. A module may import only from its own line and earlier ones.
 const MASTER: &[&str] = &[
     "clock resources stalls threads manifests waiters",
     "config consensus",
@@ -107,7 +107,8 @@ fn imports<'a>(code: &'a str, root: &str) -> Vec<&'a str> {
     names
 }
 
-/// `prefix` is how a path names the directory `sources`.
+/// Lists the imports below the directory `sources` that reach a higher layer. `prefix` is the Rust path of that
+/// directory, such as `crate::`.
 fn upward_imports(sources: &str, prefix: &str, layers: &[&str]) -> Vec<String> {
     let layer = |module: &str| {
         layers
@@ -124,7 +125,7 @@ fn upward_imports(sources: &str, prefix: &str, layers: &[&str]) -> Vec<String> {
         let modules = Vec::from_iter(path.trim_end_matches("/mod").split('/'));
         let own = layer(modules[0]).unwrap_or_else(|| panic!("add {} to a layer in {}", modules[0], file!()));
         let text = fs::read_to_string(&file).unwrap();
-        // A re-export is no dependency.
+        // Ignore test modules, comments and re-exports, which do not count as dependencies.
         let lines = text.lines().take_while(|line| *line != "mod tests {");
         let code = String::from_iter(
             lines.filter(|line| !line.trim_start().starts_with("//") && !line.starts_with("pub use ")),
@@ -140,7 +141,7 @@ fn upward_imports(sources: &str, prefix: &str, layers: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn imports_run_one_way() {
+fn no_module_imports_from_a_higher_layer() {
     assert_eq!(upward_imports("../../master/src", "crate::", MASTER), [""; 0]);
     assert_eq!(upward_imports("../../client/src", "crate::", CLIENT), [""; 0]);
     assert_eq!(

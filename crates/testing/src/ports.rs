@@ -37,8 +37,8 @@ mod tests {
     };
 
     #[test]
-    fn a_reserved_port_is_assigned_to_nobody_else_and_takes_a_server() {
-        // Among this many released ports, dozens would repeat.
+    fn reserved_ports_are_unique_and_a_server_can_listen_on_one() {
+        // If the ports were released instead of reserved, dozens of these 900 would be duplicates.
         let reserved = BTreeSet::from_iter((0..900).map(|_| reserve_port()));
         assert_eq!(reserved.len(), 900);
         let address = reserve_port();

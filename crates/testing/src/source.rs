@@ -1,4 +1,4 @@
-//! An HTTP source that counts what it served, stops where it is told to, and misbehaves on request.
+//! An HTTP source for tests. It counts the bytes that it serves, and can be made to pause or to misbehave.
 
 use anyhow::Result;
 use axum::{
@@ -26,45 +26,45 @@ use tokio::{sync::watch, time::Instant};
 
 /// Bytes per body frame.
 const FRAME_BYTES: u64 = 64 << 10;
-/// What a held source finishes once it has begun it, at multiples of this in the file: the smallest block. So a held
-/// client lacks no part of a block that it has begun, and would get no byte twice if it asked again meanwhile.
+/// A hold pauses a body only at multiples of this offset in the file, which is the smallest block size. So a paused
+/// client has no partial block, and would receive no byte twice if it sent a new request meanwhile.
 const PIECE_BYTES: u64 = 256 << 10;
 
-/// How the source answers.
+/// How the source responds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Behaviour {
-    /// Ranges, strong ETags.
+    /// Responds correctly, with support for ranges and with strong ETags.
     Honest,
-    /// 200 with the whole body to every request.
+    /// Ignores ranges, and responds to every request with status 200 and the whole body.
     NoRanges,
-    /// No ranges, and the connection is cut after this many bytes.
+    /// Ignores ranges, and resets the connection partway through the body.
     CutWithoutRanges {
-        /// Bytes of the body before the cut.
+        /// The number of body bytes that are sent before the reset.
         after_bytes: u64,
     },
-    /// 404.
+    /// Responds with status 404.
     NotFound,
-    /// 500.
+    /// Responds with status 500.
     ServerError,
-    /// Bodies stand still after so many bytes, for as long as this is how the source behaves.
+    /// Stalls each body partway, until the source is given another behavior.
     Stall {
-        /// Bytes of each body before.
+        /// The number of bytes of each body that are sent before the stall.
         after_bytes: u64,
     },
-    /// Bodies end after so many bytes, whatever their `Content-Length` says.
+    /// Ends each body early, regardless of its `Content-Length`.
     Short {
-        /// Bytes of each body.
+        /// The number of bytes of each body that are sent.
         bytes: u64,
     },
-    /// 200 without a length, and the content over and over for ever.
+    /// Responds with status 200 and no length, and repeats the content forever.
     Endless,
-    /// The objects were replaced: other content of the same size, another ETag. Bodies under way are finished as they
-    /// began.
+    /// Acts as if the files were replaced: same size, but different content and ETag. Bodies that are already being
+    /// sent keep their old content.
     Changed,
 }
 
 impl Behaviour {
-    /// For reports.
+    /// The behavior's name, for reports.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Honest => "honest",
@@ -87,29 +87,29 @@ impl Behaviour {
     }
 }
 
-/// How often a stalled body looks whether it may go on.
+/// How often a stalled body checks whether it may continue.
 const STALL_POLL: Duration = Duration::from_millis(20);
 
 struct Shared {
     folder: PathBuf,
     behaviour: Mutex<Behaviour>,
     bytes_per_second: Mutex<Option<u64>>,
-    /// When the link is free again, under `bytes_per_second`.
+    /// The earliest time at which the rate limit `bytes_per_second` allows the next frame.
     free_at: Mutex<Instant>,
-    /// Times each byte of each path was served, as ranges.
+    /// Every byte range that was served, by path, including repeats.
     served: Mutex<HashMap<String, Vec<(u64, u64)>>>,
     /// The ranges of requests that were served to their end, by path.
     whole: Mutex<BTreeMap<String, Vec<(u64, u64)>>>,
     requests: Mutex<u64>,
-    /// See [`HttpSource::hold_at`]; `u64::MAX`: no hold.
+    /// The limit that [`HttpSource::hold_at`] set, or `u64::MAX` if there is none.
     hold: watch::Sender<u64>,
-    /// Bytes of the pieces that were begun.
+    /// The total size of the pieces (see `PIECE_BYTES`) that the source has started to send.
     begun: Mutex<u64>,
     bodies: AtomicUsize,
     waiting: AtomicUsize,
 }
 
-/// One more of something, as long as it lives.
+/// A guard that increments a counter, and decrements it again when dropped.
 struct Counted(Arc<Shared>, fn(&Shared) -> &AtomicUsize);
 
 impl Counted {
@@ -145,7 +145,7 @@ impl Shared {
     }
 }
 
-/// The server; it stops on drop.
+/// The test server, which stops when it is dropped.
 pub struct HttpSource {
     /// `http://127.0.0.1:port`, without a slash at the end.
     pub url: String,
@@ -185,18 +185,18 @@ impl HttpSource {
         Ok(Self { url, shared, task })
     }
 
-    /// From now on.
+    /// Sets how the source responds from now on.
     pub fn behave(&self, behaviour: Behaviour) {
         *self.shared.behaviour.lock() = behaviour;
     }
 
-    /// Limits the source as a whole; `None`: unlimited.
+    /// Limits the total rate of all responses. `None` removes the limit.
     pub fn limit_rate(&self, bytes_per_second: Option<u64>) {
         *self.shared.bytes_per_second.lock() = bytes_per_second;
     }
 
-    /// Stops before the first piece of 256 KiB that would take it beyond `bytes` of bodies since the start, until
-    /// [`release`](Self::release) or a later hold: whatever a test does meanwhile, it does in the middle.
+    /// Pauses the source before the first 256 KiB piece that would take its total of body bytes beyond `bytes`, until
+    /// [`release`](Self::release) or a higher hold. This lets a test act while a download is partly done.
     pub fn hold_at(&self, bytes: u64) {
         self.shared.hold.send_replace(bytes);
     }
@@ -206,12 +206,13 @@ impl HttpSource {
         self.hold_at(u64::MAX);
     }
 
-    /// Bodies that wait at the hold.
+    /// The number of bodies that are paused by the hold.
     pub fn waiting(&self) -> usize {
         self.shared.waiting.load(Ordering::SeqCst)
     }
 
-    /// Bodies that are being sent to somebody who is still there. At 0, the counts stand until the next request.
+    /// The number of bodies that are being sent to connected clients. Once it is 0, the counts do not change until the
+    /// next request.
     pub fn bodies(&self) -> usize {
         self.shared.bodies.load(Ordering::SeqCst)
     }
@@ -227,7 +228,7 @@ impl HttpSource {
             .sum()
     }
 
-    /// Of these, those of one file.
+    /// Like [`Self::bytes_served`], for one file.
     pub fn bytes_served_of(&self, path: &str) -> u64 {
         let served = self.shared.served.lock();
         served.get(path).into_iter().flatten().map(|(a, b)| b - a).sum()
@@ -242,7 +243,7 @@ impl HttpSource {
             .sum()
     }
 
-    /// The ranges of the requests whose last byte was handed to the network, by path. The others were broken off.
+    /// The ranges of the requests whose last byte was handed to the network, by path. Interrupted requests are omitted.
     pub fn whole_requests(&self) -> BTreeMap<String, Vec<(u64, u64)>> {
         self.shared.whole.lock().clone()
     }
@@ -258,7 +259,7 @@ impl HttpSource {
         *self.shared.requests.lock()
     }
 
-    /// Forgets the counts (a hold does not).
+    /// Resets the counts of requests and served bytes. The total that a hold is compared with is not reset.
     pub fn reset_counts(&self) {
         self.shared.served.lock().clear();
         self.shared.whole.lock().clear();
@@ -306,7 +307,7 @@ async fn serve(
         Behaviour::Changed => "\"v2\"",
         _ => "\"v1\"",
     };
-    // A range of another version is not asked for (If-Range, RFC 9110).
+    // Ignore the range if `If-Range` names another version of the file (RFC 9110).
     let same_version = headers.get(header::IF_RANGE).is_none_or(|tag| tag == etag);
     let range = headers
         .get(header::RANGE)
@@ -395,7 +396,7 @@ fn frames(
                 let piece_end = (at / PIECE_BYTES + 1) * PIECE_BYTES;
                 shared.begin(piece_end.min(end) - at).await;
             }
-            // Frames end with pieces, wherever the range began.
+            // Never let a frame cross a piece boundary, wherever the range began.
             let len = FRAME_BYTES.min(end - at).min(PIECE_BYTES - at % PIECE_BYTES);
             let rate = *shared.bytes_per_second.lock();
             if let Some(rate) = rate {
@@ -414,7 +415,7 @@ fn frames(
             if behaviour == Behaviour::Changed {
                 frame.iter_mut().for_each(|b| *b ^= 0x55);
             }
-            // An endless body has no last byte: whoever got it broke it off.
+            // An endless body has no last byte, so its request never counts as complete.
             if at + len == end && behaviour != Behaviour::Endless {
                 shared
                     .whole

@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The files of models that a client is still receiving, each in a folder of its own below its root.
+/// The data directory of each model that the node with this root is still receiving.
 pub fn staging_folders(root: &Path) -> Vec<PathBuf> {
     stagings(root).into_iter().map(|s| s.join("data")).collect()
 }
@@ -18,11 +18,11 @@ fn stagings(root: &Path) -> Vec<PathBuf> {
     entries.filter_map(Result::ok).map(|e| e.path()).collect()
 }
 
-/// Blocks that the journals of a client's unfinished models have recorded, which a killed client still has when it
-/// comes back. The journal may grow meanwhile: what is given is the least that is there later. With several models,
-/// block numbers of different models are in one list.
+/// The blocks that the journals of a node's unfinished models have recorded, and that therefore survive a kill. The
+/// journals may grow meanwhile, so this is a lower bound. The block numbers of all models are in one list.
 pub fn journaled_blocks(root: &Path) -> Result<Vec<u32>> {
-    /// The client's frozen format: a header, then records of kind (1), zero (3), block (4), digest and checksum.
+    /// The size of the journal's header. In the node's stable format, each record after it has a kind (1 byte), padding
+    /// (3 bytes), a block number (4 bytes), a digest and a checksum.
     const HEADER_BYTES: usize = 64;
     const RECORD_BYTES: usize = 44;
     const KIND_FORGOTTEN: u8 = 2;
@@ -30,12 +30,12 @@ pub fn journaled_blocks(root: &Path) -> Result<Vec<u32>> {
     for staging in stagings(root) {
         let bytes = match fs::read(staging.join("journal")) {
             Ok(bytes) => bytes,
-            // Not begun yet, or published meanwhile.
+            // The journal has not been created yet, or the model was published meanwhile.
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => continue,
             Err(e) => return Err(e.into()),
         };
         let mut blocks = std::collections::BTreeSet::new();
-        // A record that is being written is not whole yet.
+        // Ignore a partial record at the end, which is still being written.
         for record in bytes
             .get(HEADER_BYTES..)
             .unwrap_or_default()

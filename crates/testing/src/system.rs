@@ -6,7 +6,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// Runs a tool of the system to its end; what it printed, or what it complained about.
+/// Runs a system tool with this input, and waits for it. Returns its output, or an error that contains it.
 pub fn command(program: &str, args: &[&str], input: &str) -> Result<String> {
     let mut command = Command::new(program);
     command.args(args);
@@ -26,7 +26,7 @@ pub fn finish(mut command: Command, input: &str) -> Result<String> {
                 "cannot run '{program}': the testbed needs root and iproute2, nftables, mount and e2fsprogs"
             )
         })?;
-    // A tool that ends before it read everything says why on its own.
+    // Ignore a write error: if the tool exits before reading all input, its own output says why.
     let _ = child.stdin.take().map(|mut s| s.write_all(input.as_bytes()));
     let output = child.wait_with_output()?;
     ensure!(

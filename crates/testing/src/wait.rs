@@ -6,9 +6,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Long enough for a busy machine, so that only a hang exceeds it.
+/// The time limit of `eventually`. It is long enough for a busy machine, so that only a hang exceeds it.
 const DEFAULT_LIMIT: Duration = Duration::from_secs(120);
-/// A long wait checks less often, because a check may start a process.
+/// The bounds of the polling interval. It grows during a long wait, because a check may start a process.
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -16,7 +16,7 @@ const MAX_INTERVAL: Duration = Duration::from_millis(100);
 pub trait Readiness {
     /// What the wait returns.
     type Value;
-    /// `None` if the wait goes on.
+    /// The value to return, or `None` to keep waiting.
     fn ready(self) -> Option<Self::Value>;
 }
 
@@ -42,7 +42,7 @@ pub struct Deadline {
 }
 
 impl Deadline {
-    /// Starts now.
+    /// Creates a deadline that expires `limit` from now.
     pub fn after(limit: Duration) -> Self {
         Self {
             began: Instant::now(),
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_wait_ends_with_the_value_the_error_or_the_limit() {
+    async fn wait_returns_the_value_or_the_checks_error_or_times_out() {
         let mut results = [Ok(None), Ok(Some(7)), Err(anyhow::anyhow!("broken"))].into_iter();
         let mut next = async || results.next().unwrap_or(Ok(None));
         assert_eq!(eventually("", &mut next).await.unwrap(), 7);
