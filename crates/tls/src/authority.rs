@@ -37,7 +37,7 @@ pub fn generate_key() -> anyhow::Result<String> {
 }
 
 impl Authority {
-    /// The certificate of a new authority with this key.
+    /// Creates the self-signed certificate of a new authority with this key.
     pub fn create(key: &str) -> anyhow::Result<String> {
         // Distinct names let old and new authorities share a file during a rotation.
         let name = format!("Mooncake CA {}", uuid::Uuid::new_v4());
@@ -47,7 +47,7 @@ impl Authority {
         Ok(params.self_signed(&KeyPair::from_pem(key)?)?.pem())
     }
 
-    /// The authority in `bundle` that has this key.
+    /// Opens the authority whose certificate in `bundle` belongs to this key.
     pub fn open(bundle: &str, key: &str) -> anyhow::Result<Self> {
         let key = KeyPair::from_pem(key)?;
         let public = key.der_bytes();
@@ -61,15 +61,15 @@ impl Authority {
         })
     }
 
-    /// When its own certificate expires, in seconds since the Unix epoch.
+    /// When the authority's own certificate expires, in seconds since the Unix epoch.
     pub fn expiry(&self) -> anyhow::Result<i64> {
         Ok(Certificate::parse(&self.certificate)
             .map_err(anyhow::Error::msg)?
             .not_after)
     }
 
-    /// A certificate for `key` with the common name `name`. It is valid for `hosts` and for loopback. Without an identity,
-    /// it is only a server's, and cannot join the cluster.
+    /// Issues a certificate for `key` with the common name `name`, valid for `hosts` and for loopback. Without an
+    /// `identity`, the certificate works only for a server, and its holder cannot join the cluster.
     pub fn issue(
         &self,
         name: &str,
@@ -88,7 +88,8 @@ impl Authority {
         self.sign(params, &Vec::from_iter(identity.cloned()), &key)
     }
 
-    /// A new certificate with the key and the names of one that this authority has signed. It needs no private key.
+    /// Issues a new certificate with the key and names of `old`, which this authority must have signed. The holder's
+    /// private key is not needed.
     pub fn renew(&self, name: &str, old: &CertificateDer<'_>, lifetime: Duration) -> anyhow::Result<String> {
         let Certificate {
             identities,
@@ -153,7 +154,7 @@ fn parameters(name: &str, hosts: Vec<String>, lifetime: Duration) -> anyhow::Res
     params
         .distinguished_name
         .push(DnType::CommonName, format!("{name:.64}"));
-    // The default derives from the key, so a renewal would repeat it.
+    // Use a random serial number. The default is derived from the key, so a renewal would repeat it.
     params.serial_number = Some(SerialNumber::from_slice(uuid::Uuid::new_v4().as_bytes()));
     params.not_before = (SystemTime::now() - BACKDATE).into();
     params.not_after = (SystemTime::now() + lifetime).into();

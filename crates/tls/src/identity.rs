@@ -45,11 +45,11 @@ impl fmt::Display for Identity {
 /// The parts of an X.509 certificate that the cluster uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Certificate {
-    /// The members that may use it.
+    /// The cluster members that may use the certificate.
     pub identities: Vec<Identity>,
     /// Expiry, in seconds since the Unix epoch.
     pub not_after: i64,
-    /// The key that it certifies. A renewal keeps it.
+    /// The fingerprint of the certified key. A renewal keeps it.
     pub key: KeyFingerprint,
 }
 
@@ -74,17 +74,17 @@ impl Certificate {
         })
     }
 
-    /// Whether it belongs to any master.
+    /// Whether the certificate belongs to a master.
     pub fn is_master(&self) -> bool {
         self.identities.iter().any(|id| matches!(id, Identity::Master(_)))
     }
 
-    /// Whether several members may use it.
+    /// Whether several cluster members may use the certificate.
     pub fn is_shared(&self) -> bool {
         self.identities.len() > 1 || self.identities.contains(&Identity::Node(ANY_NODE.into()))
     }
 
-    /// Fails unless its holder may act as `claimed`.
+    /// Fails unless the certificate's holder may act as `claimed`.
     pub fn check(&self, claimed: &Identity) -> Result<(), String> {
         if self.identities.iter().any(|id| id.covers(claimed)) {
             return Ok(());

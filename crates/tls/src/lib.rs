@@ -32,14 +32,15 @@ use tokio::{io::BufReader, net::TcpStream};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
-/// First byte of a TLS connection. The cluster handshake starts with 0, HTTP with a letter.
+/// The first byte of a TLS connection. The cluster handshake starts with 0, and HTTP with a letter.
 const HANDSHAKE_RECORD: u8 = 22;
-/// rustls reads a few KiB per system call without a buffer below it.
+/// The read buffer of an accepted connection. Without one, rustls reads only a few KiB per system call.
 const ACCEPTOR_BUFFER_BYTES: usize = 64 << 10;
-/// Blocks travel to the end that dialed. Pages that no read reaches take no memory.
+/// The read buffer of an outgoing connection, which is larger because blocks flow to the end that connected. Its pages
+/// take no memory until a read reaches them.
 const DIALER_BUFFER_BYTES: usize = 256 << 10;
 
-/// How far a cluster has moved to TLS. Processes in neighbouring modes work together.
+/// The stage of a cluster's migration to TLS. Processes in adjacent modes can communicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     /// Accept TLS and plaintext; connect in plaintext.
@@ -50,7 +51,7 @@ pub enum Mode {
     Require,
 }
 
-/// A process's certificate, key and trusted authorities. Clones share reloads.
+/// A process's certificate, key and trusted authorities. A reload applies to all clones.
 #[derive(Clone)]
 pub struct Tls(Arc<Shared>);
 
@@ -114,7 +115,8 @@ impl Tls {
         self.0.mode == Mode::Require
     }
 
-    /// When the certificate in use, an intermediate or its authority first expires, in seconds since the Unix epoch.
+    /// The earliest expiry of the certificate in use, its intermediates and its authority, in seconds since the Unix
+    /// epoch.
     pub fn expiry(&self) -> i64 {
         self.0.material.read().expiry
     }
@@ -164,7 +166,7 @@ impl Tls {
     /// Like [`Tls::accept_member`], without asking for a client certificate.
     pub async fn accept_http(&self, socket: TcpStream) -> io::Result<Stream> {
         let config = self.0.material.read().http.clone();
-        // HTTP ports hold thousands of idle connections, so they get the smallest buffer, which reads bypass.
+        // HTTP ports hold thousands of idle connections, so use a one-byte buffer, which larger reads bypass.
         accept(socket, config, 1).await
     }
 }
@@ -209,7 +211,7 @@ impl Shared {
         }
         let previous = std::mem::replace(&mut *self.material.write(), material).certificate;
         tracing::info!(file = %self.files.cert.display(), "reloaded the TLS certificate");
-        // The leader knows a node's key and expiry only from the handshake of its session.
+        // Make a node reconnect, because the leader learns its key and expiry only from the handshake of its session.
         if previous != certificate && matches!(self.identity.get(), Some(Identity::Node(_))) {
             self.revocations
                 .disconnect_masters("this node has a new certificate");
@@ -218,7 +220,8 @@ impl Shared {
     }
 }
 
-/// Compares content, because Kubernetes replaces mounted secrets by switching a parent link.
+/// Polls the files, and reloads them when they change. It compares their content, because Kubernetes replaces mounted
+/// secrets by switching a parent link.
 fn reload_until_dropped(shared: &Weak<Shared>) {
     let mut logged = None;
     loop {
@@ -260,7 +263,7 @@ pub fn certificate_error(error: &io::Error) -> Option<String> {
     })
 }
 
-/// Whether a connection failed because the other end has this process's key as revoked.
+/// Whether a connection failed because the other end considers this process's key revoked.
 pub fn is_own_key_revoked(error: &io::Error) -> bool {
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
     cause

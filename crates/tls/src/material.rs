@@ -1,4 +1,4 @@
-//! From PEM files to rustls configurations.
+//! Builds rustls configurations from PEM files.
 
 use crate::{
     Certificate, is_validity_error,
@@ -26,9 +26,9 @@ const MAX_PEM_BYTES: u64 = 1 << 20;
 /// The PEM files of one process.
 #[derive(Clone, Debug)]
 pub struct Files {
-    /// Its certificate, followed by any intermediates.
+    /// The process's certificate, followed by any intermediates.
     pub cert: PathBuf,
-    /// Its private key.
+    /// The process's private key.
     pub key: PathBuf,
     /// The authorities that sign the cluster's certificates.
     pub ca: PathBuf,
@@ -96,7 +96,7 @@ impl Pem {
 pub(crate) struct Material {
     pub pem: Pem,
     pub certificate: Certificate,
-    /// When the first certificate from this one up to its authority expires.
+    /// The earliest expiry in the chain from this certificate to its authority, in seconds since the Unix epoch.
     pub expiry: i64,
     /// Set if the certificate was expired or not yet valid when it was read.
     pub validity_error: Option<String>,
@@ -145,7 +145,7 @@ impl Material {
             revocations: revocations.clone(),
         };
 
-        // Peers will run the same checks; a mistake is easier to find here.
+        // Verify this process's own certificate as its peers will, because a mistake is easier to diagnose here.
         let now = UnixTime::now();
         let verified = clients
             .verify_client_cert(&chain[0], &chain[1..], now)
@@ -197,8 +197,8 @@ impl Material {
     }
 }
 
-/// Follows issuer names from `chain[0]` to a root. Other certificates in the files, such as a retired authority, do
-/// not count. Of several with the issuer's name, the one that lasts longest does.
+/// The earliest expiry along the chain of issuer names from `chain[0]` to a root. Other certificates in the files, such
+/// as a retired authority, are ignored. If several have an issuer's name, the one that expires last is used.
 fn chain_expiry(chain: &[CertificateDer<'_>], authorities: &[CertificateDer<'_>]) -> Option<i64> {
     let parse = |der| Some(x509_parser::parse_x509_certificate(der).ok()?.1);
     let mut current = parse(chain.first()?)?;

@@ -22,7 +22,8 @@ use tokio::{
 
 const REVOKED: &str = "the other end's key was revoked";
 
-/// One lock covers both fields, so that no connection escapes a revocation that arrives during its handshake.
+/// The revoked keys and the open connections. One lock covers both, so that no connection escapes a revocation that
+/// arrives during its handshake.
 #[derive(Debug, Default)]
 pub(crate) struct Revocations(Mutex<Inner>);
 
@@ -98,7 +99,7 @@ impl Cutoff {
         self.writer.wake();
     }
 
-    /// Fails once it has been triggered. Until then, a trigger wakes the task.
+    /// Fails if the cutoff has been triggered. Otherwise registers `task` to be woken by a trigger.
     fn check(&self, waiting: &AtomicWaker, task: &Waker) -> io::Result<()> {
         waiting.register(task);
         match self.reason.get() {
@@ -131,7 +132,8 @@ impl Socket {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        // The kernel would otherwise still deliver the megabytes in its send buffer.
+        // Reset a connection that was cut off. Otherwise the kernel would still deliver the megabytes in its send
+        // buffer.
         if self.cutoff.reason.get().is_some() {
             let _ = self.tcp.set_zero_linger();
         }

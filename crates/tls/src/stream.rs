@@ -48,7 +48,7 @@ impl From<TcpStream> for Stream {
 }
 
 impl Stream {
-    /// Whether it is encrypted.
+    /// Whether the connection is encrypted.
     pub fn is_tls(&self) -> bool {
         matches!(self, Self::Tls(_))
     }
@@ -72,7 +72,7 @@ impl Stream {
         )
     }
 
-    /// Splits it for use by two tasks.
+    /// Splits the connection into halves for use by two tasks.
     pub fn into_split(self) -> (ReadHalf, WriteHalf) {
         match self {
             Self::Plain(socket) => {
@@ -95,7 +95,8 @@ impl Connection for Stream {
 
 impl Drop for WriteHalf {
     fn drop(&mut self) {
-        // Best effort: if the socket is full, it closes with the other half.
+        // This is best effort. If the send buffer is full, the connection closes only when the read half is dropped
+        // too.
         if let Self::Tls(half) = self {
             let _ = Pin::new(half).poll_shutdown(&mut Context::from_waker(Waker::noop()));
         }

@@ -16,8 +16,9 @@ use rustls::{
 };
 use std::sync::Arc;
 
-/// For a caller that the masters send to a node. It accepts a node's certificate at any address, because one that all
-/// nodes share names none. Any other server, such as a proxy, needs a certificate for its host name.
+/// The TLS configuration of a caller that the masters direct to a node. It accepts a node's certificate at any address,
+/// because a certificate that all nodes share names no address. Any other server, such as a proxy, needs a certificate
+/// for its host name.
 pub fn node_caller(authorities: Vec<CertificateDer<'static>>) -> Result<ClientConfig, String> {
     let (provider, mut roots) = (
         Arc::new(crypto::aws_lc_rs::default_provider()),
@@ -42,7 +43,8 @@ pub fn node_caller(authorities: Vec<CertificateDer<'static>>) -> Result<ClientCo
 pub(crate) struct ChainVerifier {
     pub roots: Arc<RootCertStore>,
     pub algorithms: WebPkiSupportedAlgorithms,
-    /// No handshake follows in which the server names itself.
+    /// Whether the certificate must belong to a node or match the host name. This is set if no cluster handshake
+    /// follows to check the server's identity.
     pub needs_node_or_name: bool,
     pub revocations: Arc<Revocations>,
 }
