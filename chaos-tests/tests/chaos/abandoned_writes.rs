@@ -19,7 +19,7 @@ use tokio::{
 };
 
 const CALLERS: usize = 12;
-/// Longer than the pause that a master takes for a stall.
+/// Longer than the shortest pause that a master treats as a stall of its own process.
 const STALL: Duration = Duration::from_secs(3);
 
 fn label(key: &str, value: &str) -> Value {
@@ -34,13 +34,14 @@ async fn labels(cluster: &mut Cluster) -> Result<NodeLabels> {
     Ok(serde_json::from_value(cluster.get(&labels_path(cluster)).await?)?)
 }
 
-/// Freezes a follower for at least `frozen`, while callers that wait for `patience` each set a label of their own twice.
+/// Freezes a follower for at least `frozen`, and checks that no write is undone. Meanwhile each caller sets its own
+/// label twice, and abandons an attempt after `patience`.
 async fn no_write_is_undone(bed: &mut Testbed, patience: Duration, frozen: Duration) -> Result<()> {
     let (http, url) = (
         bed.cluster.http.clone(),
         format!("{}{}", bed.url(), labels_path(&bed.cluster)),
     );
-    // Returns how many attempts it abandoned.
+    // Retries a write until it is acknowledged, and returns the number of abandoned attempts.
     let write = async |caller: usize, value: &str, patience: Duration| {
         let mut abandoned = 0;
         eventually("the write is acknowledged", async || {
@@ -56,7 +57,8 @@ async fn no_write_is_undone(bed: &mut Testbed, patience: Duration, frozen: Durat
         .await?;
         anyhow::Ok(abandoned)
     };
-    // This leaves open connections to every master, which take a request even while it is frozen.
+    // These writes leave connections to every master open. The kernel accepts requests on them even while the master is
+    // frozen.
     for _ in 0..3 {
         try_join_all((0..CALLERS).map(|caller| write(caller, "initial", LONG))).await?;
     }
@@ -73,7 +75,7 @@ async fn no_write_is_undone(bed: &mut Testbed, patience: Duration, frozen: Durat
     );
     bed.cluster.masters[follower].thaw()?;
     bed.cluster.wait_ready().await?;
-    // Nothing signals that a write will never come.
+    // No event shows that an abandoned write will never be applied, so allow it some time.
     sleep(Duration::from_secs(1)).await;
     let mut undone = labels(&mut bed.cluster).await?.assigned;
     undone.retain(|_, value| value != "new");
@@ -98,7 +100,7 @@ async fn start(kind: BalancerKind) -> Result<Testbed> {
 async fn shipped_balancers_close_an_abandoned_write() -> Result<()> {
     for kind in [BalancerKind::HaProxy, BalancerKind::Nginx] {
         let mut bed = start(kind).await?;
-        // Usually too short for the master to notice a stall.
+        // This freeze is usually too short for the master to notice a stall.
         no_write_is_undone(&mut bed, Duration::from_millis(400), Duration::ZERO).await?;
         bed.finish();
     }
@@ -139,7 +141,8 @@ async fn after_a_stall_only_the_writes_that_arrived_before_its_end_are_refused()
             cluster.http.clone(),
             format!("{}{}", cluster.endpoints[0], labels_path(&cluster)),
         );
-        // A request that waits for its handshake would otherwise take over a connection that another has just finished with.
+        // Without this, a request that waits for its handshake could reuse a connection that another request has just
+        // released.
         let send = async |request: reqwest::RequestBuilder| {
             anyhow::Ok(
                 request
@@ -165,7 +168,7 @@ async fn after_a_stall_only_the_writes_that_arrived_before_its_end_are_refused()
             (Duration::from_millis(500), "brief", (200, 400)),
             (STALL, "stalled", (503, 503)),
         ] {
-            // One write finds this connection open, and the others open new ones.
+            // This leaves one connection open. One write reuses it, and the others open new ones.
             http.get(&url).send().await?.bytes().await?;
             let master = &cluster.masters[0];
             master.freeze()?;
@@ -213,7 +216,7 @@ async fn a_connection_that_was_idle_during_a_stall_takes_writes() -> Result<()> 
 }
 
 #[tokio::test]
-async fn http2_serves_only_reads_and_only_those_who_ask_for_it() -> Result<()> {
+async fn http2_serves_only_reads_and_only_callers_that_request_it() -> Result<()> {
     let curl = |url: &str, flags: &[&str]| {
         let common = [
             "-sSk",

@@ -1,5 +1,5 @@
-//! Both shipped load balancer configurations: a master dies, requests go on, and nobody is told that nothing was done
-//! when it may have been.
+//! Tests both shipped load balancer configurations. Requests keep succeeding when a master dies, and a write that may
+//! have been applied is never reported as refused.
 
 use crate::LONG;
 use anyhow::{Result, ensure};
@@ -39,14 +39,17 @@ pub(crate) async fn reconfigure_haproxy(bed: &mut Testbed, edit: impl Fn(&str) -
     .await
 }
 
-/// A job whose nodes do not exist is refused by the leader alone, after a linearizable read: it needs the whole
-/// path, and leaves nothing. A write whose outcome the balancer does not know counts as 502.
+/// Sends an invalid write and then a read through the balancer. Returns the write's status if it is a server error, and
+/// otherwise the read's.
+///
+/// Only the leader refuses the write, so it exercises the whole path without changing any state. A write whose outcome
+/// the balancer does not know counts as 502.
 async fn request(bed: &Testbed, kind: BalancerKind, n: usize) -> Result<u16> {
     let body: Value = json!({"job_id": format!("none-{n}")});
     let url = format!("{}/api/v1/model-distribution/jobs", bed.url());
     let status = match (bed.cluster.http.post(url).json(&body).send().await, kind) {
         (Ok(answer), _) => answer.status(),
-        // HAProxy hangs up instead where its caller's connection was used before.
+        // On a reused caller connection, HAProxy closes the connection instead of responding with 502.
         (Err(error), BalancerKind::HaProxy) if !error.is_timeout() => return Ok(502),
         (Err(error), _) => return Err(error.into()),
     };
@@ -57,9 +60,11 @@ async fn request(bed: &Testbed, kind: BalancerKind, n: usize) -> Result<u16> {
     Ok(bed.cluster.http.get(url).send().await?.status().as_u16())
 }
 
-/// Sequential requests while each master in turn is killed and started again. A death may cost the one request that
-/// is at the victim: 502, outcome unknown (which is rare: they are sequential, and the kill comes between two). The
-/// leader's may be seen as 503 (nothing was done) or 504 (outcome unknown) for one election, and never for longer.
+/// Sends sequential requests while each master in turn is killed and restarted.
+///
+/// A kill may fail the one request that the victim is handling, with 502 (outcome unknown). That is rare, because the
+/// kill happens between two requests. Killing the leader may also cause 503 (not applied) or 504 (outcome unknown), but
+/// only for the duration of one election.
 async fn survives(kind: BalancerKind) -> Result<()> {
     let mut bed = Testbed::start(TestbedOptions {
         clients: 0,
@@ -99,13 +104,13 @@ async fn survives(kind: BalancerKind) -> Result<()> {
         bed.cluster.masters[victim].start()?;
         bed.cluster.wait_ready().await?;
     }
-    // Back in rotation: with the other two frozen only the last one could answer its own probe.
+    // Check that the restarted master is back in rotation: with the other two killed, only it can respond to `/livez`.
     for other in (0..3).filter(|&i| i != leader) {
         bed.cluster.masters[other].kill();
     }
     let url = format!("{}/livez", bed.url());
     let until = Instant::now() + LONG;
-    // HAProxy asks /readyz, which needs a leader heard of within 5 s; /livez answers through it until then.
+    // HAProxy checks `/readyz`, which needs contact with a leader in the last 5 s. It forwards `/livez` for that long.
     while !bed
         .cluster
         .http
@@ -122,16 +127,17 @@ async fn survives(kind: BalancerKind) -> Result<()> {
 }
 
 #[tokio::test]
-async fn haproxy_goes_on_without_any_one_master() -> Result<()> {
+async fn haproxy_keeps_serving_when_any_one_master_dies() -> Result<()> {
     survives(BalancerKind::HaProxy).await
 }
 
 #[tokio::test]
-async fn nginx_goes_on_without_any_one_master() -> Result<()> {
+async fn nginx_keeps_serving_when_any_one_master_dies() -> Result<()> {
     survives(BalancerKind::Nginx).await
 }
 
-/// A master that takes every request but the health check and dies of it, and says how many it took.
+/// Starts a fake master that passes health checks, but closes the connection after reading any other request. Returns
+/// its address and the count of those requests.
 async fn dying() -> Result<(String, Arc<AtomicUsize>)> {
     let taken = Arc::new(AtomicUsize::new(0));
     let count = taken.clone();
@@ -146,7 +152,8 @@ async fn dying() -> Result<(String, Arc<AtomicUsize>)> {
     Ok((address, taken))
 }
 
-/// A server that gives these answers (a status line's end, or none: it hangs up), one request per connection.
+/// Starts a fake master that serves one request per connection, and returns its address. `answer` gives the status,
+/// such as `200 OK`, or `None` to close the connection without a response.
 async fn masquerade(answer: impl Fn(&str) -> Option<&'static str> + Send + Sync + 'static) -> Result<String> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?.to_string();
@@ -154,7 +161,7 @@ async fn masquerade(answer: impl Fn(&str) -> Option<&'static str> + Send + Sync 
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let answer = answer.clone();
-            // A caller that hangs up is its own affair.
+            // A caller may close its connection early, so errors are ignored.
             tokio::spawn(async move { one_request(stream, &*answer).await.ok() });
         }
     });
@@ -166,7 +173,7 @@ async fn one_request(
     answer: &(dyn Fn(&str) -> Option<&'static str> + Send + Sync),
 ) -> Result<()> {
     let mut request = Vec::new();
-    // The bodies here are one byte, and end the request.
+    // A request is complete after its headers (GET), or after its body, which is one byte in these tests.
     let whole = |r: &[u8]| match r.windows(4).position(|w| w == b"\r\n\r\n") {
         Some(at) => r.starts_with(b"GET") || r.len() > at + 4,
         None => false,
@@ -181,11 +188,11 @@ async fn one_request(
     Ok(())
 }
 
-/// Seen in a soak (seed 1002): a create was sent to a master that lost power, the balancer repeated it at another one,
-/// and the caller was told 503 `no_leader`, "nothing was done". The job was there.
+/// Checks that the balancer does not retry a write whose master died while handling it. The next master could respond
+/// with 503 `no_leader`, which means "not applied", although the first one had created the job.
 async fn a_lost_write_is_not_told_as_refused(kind: BalancerKind) -> Result<()> {
     let (dead, taken) = dying().await?;
-    // Without a leader: what it says of a write is that nothing was done.
+    // Imitates a master without a leader, which refuses writes with 503 (not applied).
     let other = masquerade(|request| {
         Some(if request.starts_with("GET") {
             "200 OK"
@@ -196,14 +203,14 @@ async fn a_lost_write_is_not_told_as_refused(kind: BalancerKind) -> Result<()> {
     .await?;
     let dir = tempfile::tempdir()?;
     let mut balancer = Balancer::start_local(kind, dir.path(), &[dead, other])?;
-    // With connections that are used again, and with one for each request: only on the first request of a connection
-    // does HAProxy answer that the server hung up.
+    // One client reuses connections, and the other opens one per request. HAProxy responds with 502 only to the first
+    // request of a connection.
     let again = http_client()?;
     let anew = reqwest::Client::builder()
         .no_proxy()
         .pool_max_idle_per_host(0)
         .build()?;
-    // Writes that the dying master took, those of them that were answered, and reads that it took.
+    // Requests that reached the dying master: writes (`lost`), writes that got a 502 (`told`), and reads (`repeated`).
     let (mut lost, mut told, mut repeated) = (0, 0, 0);
     let until = Instant::now() + LONG;
     while lost < 3 || told < 1 || repeated < 3 {
@@ -213,7 +220,8 @@ async fn a_lost_write_is_not_told_as_refused(kind: BalancerKind) -> Result<()> {
         );
         let url = format!("{}/api/v1/model-distribution/jobs", balancer.url);
         let before = taken.load(Ordering::SeqCst);
-        // Not in turn: the balancer deals in turn, too, and one of them would always get to the same master.
+        // Choose randomly. Alternating would match the balancer's round robin, so each kind of request would always
+        // reach the same master.
         let (write, first): (bool, bool) = rand::random();
         let http = if first { &anew } else { &again };
         let request = if write {
@@ -226,13 +234,14 @@ async fn a_lost_write_is_not_told_as_refused(kind: BalancerKind) -> Result<()> {
         ensure!(at_the_dying <= 1, "it was sent to the same master again");
         let answer = match answer {
             Ok(answer) => answer,
-            // HAProxy hangs up instead of 502 where its caller's connection was used before: unknown, too.
+            // On a reused connection, HAProxy closes it instead of responding with 502. That also means "outcome
+            // unknown".
             Err(_) if kind == BalancerKind::HaProxy && !first && write && at_the_dying == 1 => {
                 lost += 1;
                 continue;
             }
             Err(_) if lost + repeated == 0 && at_the_dying == 0 => {
-                tokio::time::sleep(Duration::from_millis(10)).await; // it is just starting
+                tokio::time::sleep(Duration::from_millis(10)).await; // the balancer is still starting
                 continue;
             }
             Err(error) => return Err(error.into()),
@@ -240,7 +249,7 @@ async fn a_lost_write_is_not_told_as_refused(kind: BalancerKind) -> Result<()> {
         let expected = match (write, at_the_dying) {
             (true, 1) => 502,
             (true, _) => 503,
-            (false, _) => 200, // repeated until it is answered
+            (false, _) => 200, // the balancer retries a read until it succeeds
         };
         ensure!(
             answer.status() == expected,
@@ -248,7 +257,7 @@ async fn a_lost_write_is_not_told_as_refused(kind: BalancerKind) -> Result<()> {
             answer.status()
         );
         if write {
-            // 502, as was looked at.
+            // The check above has shown that a write that reached the dying master got a 502.
             told += at_the_dying;
             lost += at_the_dying;
         } else {
@@ -259,16 +268,16 @@ async fn a_lost_write_is_not_told_as_refused(kind: BalancerKind) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_write_that_haproxy_lost_is_not_told_as_refused() -> Result<()> {
+async fn haproxy_does_not_report_a_lost_write_as_refused() -> Result<()> {
     a_lost_write_is_not_told_as_refused(BalancerKind::HaProxy).await
 }
 
 #[tokio::test]
-async fn a_write_that_nginx_lost_is_not_told_as_refused() -> Result<()> {
+async fn nginx_does_not_report_a_lost_write_as_refused() -> Result<()> {
     a_lost_write_is_not_told_as_refused(BalancerKind::Nginx).await
 }
 
-/// Follows a job with long polls that have no timeout to speak of, and fails on any error.
+/// Follows a job with long polls until it completes, and fails on any error. The polls have practically no timeout.
 async fn watch(http: reqwest::Client, url: String) -> Result<()> {
     let mut job = json!({"version": 0});
     while job["status"] != "completed" {
@@ -341,12 +350,12 @@ async fn long_polls_leave_a_lost_master(kind: BalancerKind) -> Result<()> {
 }
 
 #[tokio::test]
-async fn long_polls_through_haproxy_leave_a_lost_master() -> Result<()> {
+async fn long_polls_through_haproxy_survive_the_loss_of_a_master() -> Result<()> {
     long_polls_leave_a_lost_master(BalancerKind::HaProxy).await
 }
 
 #[tokio::test]
-async fn long_polls_through_nginx_leave_a_lost_master() -> Result<()> {
+async fn long_polls_through_nginx_survive_the_loss_of_a_master() -> Result<()> {
     long_polls_leave_a_lost_master(BalancerKind::Nginx).await
 }
 
@@ -372,7 +381,7 @@ async fn a_second_haproxy_does_not_share_a_port_with_the_first() -> Result<()> {
     .await?;
     let text = std::fs::read_to_string(dir.path().join("haproxy.cfg"))?;
     let internal = first.statistics.clone().unwrap();
-    // The operator has changed one of the two ports.
+    // Each round imitates an operator who has changed only one of HAProxy's two ports for the second instance.
     for url in [&first.url, &internal] {
         let (address, file) = (
             url.trim_start_matches("http://").trim_end_matches('/'),
@@ -416,7 +425,7 @@ fn haproxy_refuses_a_file_in_which_a_masters_line_is_misspelled() -> Result<()> 
 }
 
 #[tokio::test]
-async fn only_nginx_cuts_a_long_wait() -> Result<()> {
+async fn only_nginx_shortens_the_wait_of_a_long_poll() -> Result<()> {
     for kind in [BalancerKind::HaProxy, BalancerKind::Nginx] {
         let (sender, mut requests) = tokio::sync::mpsc::unbounded_channel();
         let server = masquerade(move |request| {
@@ -448,8 +457,8 @@ async fn only_nginx_cuts_a_long_wait() -> Result<()> {
 }
 
 #[tokio::test]
-async fn haproxy_does_not_restart_the_wait_of_an_old_poll() -> Result<()> {
-    // It takes 12 s to end a poll with 503, and responds to anything else immediately.
+async fn haproxy_retries_a_long_poll_that_fails_late_without_its_original_wait() -> Result<()> {
+    // This fake master ends a long poll with 503 after 12 s, and responds to anything else immediately.
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let dir = tempfile::tempdir()?;
     let server = listener.local_addr()?.to_string();
@@ -492,7 +501,7 @@ async fn balancers_reach_a_distant_master_and_verify_its_certificate() -> Result
         wire.set(WireFault::Delay { ms: 100 });
         bed.start_balancer(kind).await?;
         let (http, url) = (bed.cluster.http.clone(), format!("{}/api/v1/nodes", bed.url()));
-        // Long enough for several health checks.
+        // These requests take long enough for several health checks to run.
         for _ in 0..10 {
             assert_eq!(
                 http.get(&url).send().await?.status(),
@@ -509,7 +518,8 @@ async fn balancers_reach_a_distant_master_and_verify_its_certificate() -> Result
                 .master_metric(0, "master_tls_certificate_expiry_timestamp_seconds")
                 .await?;
             assert!(expiry > UNIX_EPOCH.elapsed()?.as_secs());
-            // Signed by the right authority, but without the masters' name, like a node's certificate.
+            // Make a certificate that the right authority has signed, but that lacks the masters' shared name, as a
+            // node's does.
             let file = |name| security.ca_file().with_file_name(name).display().to_string();
             let names = format!("URI:urn:mooncake:master:1,IP:{}", bed.rpc_address(0)?.ip());
             let sign = format!(
@@ -548,7 +558,7 @@ async fn the_audit_log_has_the_caller_behind_a_balancer_despite_forged_headers()
             ..Default::default()
         })
         .await?;
-        // Enough for the leader to get some directly, and some from each follower.
+        // Enough requests that the leader gets some directly, and some from each follower.
         const REQUESTS: usize = 12;
         for _ in 0..REQUESTS {
             let request = bed
@@ -574,7 +584,7 @@ async fn the_audit_log_has_the_caller_behind_a_balancer_despite_forged_headers()
 }
 
 #[tokio::test]
-async fn a_push_trusts_the_nodes_through_a_balancer_of_another_authority() -> Result<()> {
+async fn push_trusts_nodes_although_the_balancer_has_another_certificate_authority() -> Result<()> {
     let options = TestbedOptions {
         masters: 1,
         clients: 1,

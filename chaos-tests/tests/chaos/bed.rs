@@ -1,4 +1,4 @@
-//! The testbed keeps its own promises: separate hosts, shaped links, filters, wires and disks.
+//! Tests of the testbed itself: separate hosts, rate-limited links, packet filters, TCP proxies (wires) and disks.
 
 use crate::LONG;
 use anyhow::{Context, Result};
@@ -13,7 +13,7 @@ use std::{
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-/// For a packet that is cut off and would need for ever: longer than one that is not lost takes.
+/// The timeout for a connection that is expected to be cut off. A working connection takes less.
 const SHORT: Duration = Duration::from_millis(300);
 
 fn bare(hosts: usize) -> TestbedOptions {
@@ -30,7 +30,7 @@ async fn reaches(bed: &mut Testbed, from: &str, to: &str) -> Result<bool> {
     reaches_within(bed, from, to, LONG).await
 }
 
-/// Whether none does.
+/// Whether no connection from host `from` to host `to` carries a byte within [`SHORT`].
 async fn is_cut_off(bed: &mut Testbed, from: &str, to: &str) -> Result<bool> {
     Ok(!reaches_within(bed, from, to, SHORT).await?)
 }
@@ -61,13 +61,13 @@ async fn cuts_are_one_way_two_way_or_by_group_and_heal() -> Result<()> {
     let mut bed = Testbed::prepare(bare(3)).await?;
     assert!(reaches(&mut bed, "m1", "m2").await?);
     let half = bed.network.cut("m1", "m2")?;
-    // A connection needs both ways, whoever opens it.
+    // TCP needs both directions, so a one-way cut blocks connections that either side opens.
     assert!(is_cut_off(&mut bed, "m1", "m2").await? && is_cut_off(&mut bed, "m2", "m1").await?);
     assert!(reaches(&mut bed, "m1", "m3").await?);
     bed.network.remove_rules(&[half])?;
     assert!(reaches(&mut bed, "m1", "m2").await?);
 
-    // One way is one way: datagrams still go from m2 to m1.
+    // A one-way cut leaves the other direction open: datagrams still get from m2 to m1.
     bed.network.cut("m1", "m2")?;
     let address = bed.network.host("m1")?.address;
     let receive = bed.network.host_mut("m1")?.runtime()?.spawn(async move {
@@ -77,7 +77,7 @@ async fn cuts_are_one_way_two_way_or_by_group_and_heal() -> Result<()> {
     bed.network.host_mut("m2")?.runtime()?.spawn(async move {
         let socket = tokio::net::UdpSocket::bind("0.0.0.0:0").await.unwrap();
         loop {
-            // Refused until the receiver is there.
+            // Datagrams are refused until the receiver has bound its socket, so keep sending.
             let _ = socket.send_to(b"x", (address, 7000)).await;
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -97,7 +97,7 @@ async fn cuts_are_one_way_two_way_or_by_group_and_heal() -> Result<()> {
     bed.network.remove_rules(&[cable])?;
     assert!(reaches(&mut bed, "m2", "m1").await?);
 
-    // A refusal is answered at once.
+    // With a `Refuse` rule, a connection fails immediately instead of timing out.
     let from = bed.network.host("m2")?.address;
     let to = bed.network.host("m1")?.address;
     bed.network.add_rule("m1", Rule::Refuse { from })?;
@@ -112,7 +112,7 @@ async fn cuts_are_one_way_two_way_or_by_group_and_heal() -> Result<()> {
     Ok(())
 }
 
-/// Moves `bytes` from one host to another; bytes per second.
+/// Sends `bytes` from one host to another, and returns the throughput in bytes per second.
 async fn throughput(bed: &mut Testbed, from: &str, to: &str, bytes: u64) -> Result<f64> {
     let address = bed.network.host(to)?.address;
     let (tell, told) = tokio::sync::oneshot::channel();
@@ -136,11 +136,12 @@ async fn throughput(bed: &mut Testbed, from: &str, to: &str, bytes: u64) -> Resu
 }
 
 #[tokio::test]
-async fn links_are_shaped_both_ways_and_losses_are_seen() -> Result<()> {
+async fn links_are_rate_limited_in_both_directions_and_can_lose_packets() -> Result<()> {
     let mut options = bare(2);
     options.link = Some(40_000_000);
     let mut bed = Testbed::prepare(options).await?;
-    // A shaped link is never faster than its rate and one burst. (How near it comes is for benchmarks.)
+    // A limited link never exceeds its rate by more than one burst. Only benchmarks check how close it gets to the
+    // rate.
     for (from, to) in [("m1", "m2"), ("m2", "m1")] {
         let rate = throughput(&mut bed, from, to, 4 << 20).await?;
         assert!(
@@ -167,7 +168,7 @@ async fn links_are_shaped_both_ways_and_losses_are_seen() -> Result<()> {
         let socket = tokio::net::UdpSocket::bind((address, 7000)).await.unwrap();
         tell.send(()).unwrap();
         let mut received = 0;
-        // Zero ends it; it may be lost too, so many are sent.
+        // An empty datagram ends the stream. It can be lost too, so the sender sends many.
         while { socket.recv(&mut [0; 1]).await.unwrap() } != 0 {
             received += 1;
         }
@@ -191,7 +192,7 @@ async fn links_are_shaped_both_ways_and_losses_are_seen() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_wire_takes_over_connections_and_flips_bits() -> Result<()> {
+async fn wire_proxy_intercepts_connections_and_flips_bits() -> Result<()> {
     let mut bed = Testbed::prepare(bare(2)).await?;
     let to = bed.rpc_address(1)?;
     bed.network.host_mut("m2")?.runtime()?.spawn(async move {
@@ -249,7 +250,7 @@ async fn a_wire_takes_over_connections_and_flips_bits() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_distribution_crosses_the_network() -> Result<()> {
+async fn distribution_completes_across_the_testbed_network() -> Result<()> {
     let mut bed = Testbed::start(TestbedOptions {
         clients: 2,
         ..Default::default()
@@ -261,7 +262,7 @@ async fn a_distribution_crosses_the_network() -> Result<()> {
     let nodes: Vec<String> = bed.cluster.nodes.clone();
     let targets: Vec<&str> = nodes.iter().map(String::as_str).collect();
     let request = model.request("net-1", &url, &nodes[0], &targets)?;
-    // Through the load balancer.
+    // Create the job through the load balancer.
     let url = format!("{}/api/v1/model-distribution/jobs", bed.url());
     let answer = bed.cluster.http.post(url).json(&request).send().await?;
     assert_eq!(answer.status(), 201, "{}", answer.text().await?);
@@ -283,7 +284,7 @@ fn a_disk_recovers_from_power_loss_while_another_mount_namespace_has_it() -> Res
     let file = disk.path().join("synced");
     std::fs::write(&file, "kept")?;
     command("sync", &["--file-system", &file.to_string_lossy()], "")?;
-    // It prints a line once the namespace exists, and exits when its input closes.
+    // The child prints a line once the namespace exists, and exits when its input closes.
     let mut namespace = Command::new("unshare")
         .args(["--mount", "sh", "-c", "echo && cat"])
         .stdin(Stdio::piped())

@@ -1,4 +1,4 @@
-//! The example control plane while it and the masters fail.
+//! Tests the example control plane while its own process and the masters fail.
 
 use crate::LONG;
 use anyhow::Result;
@@ -11,7 +11,7 @@ const JOBS: usize = 200;
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/control_plane.py");
 
 #[tokio::test]
-async fn example_neither_loses_nor_doubles_a_job() -> Result<()> {
+async fn example_control_plane_neither_loses_nor_duplicates_a_job() -> Result<()> {
     let mut bed = Testbed::start(TestbedOptions {
         clients: 2,
         ..Default::default()
@@ -81,7 +81,7 @@ async fn example_neither_loses_nor_doubles_a_job() -> Result<()> {
 }
 
 #[tokio::test]
-async fn example_leaves_a_frozen_master_behind_any_balancer() -> Result<()> {
+async fn example_control_plane_moves_off_a_frozen_master_behind_any_balancer() -> Result<()> {
     let (listener, dir) = (TcpListener::bind("127.0.0.1:0").await?, tempfile::tempdir()?);
     let file = |name| dir.path().join(name).display().to_string();
     fs::write(file("job.json"), "{}")?;

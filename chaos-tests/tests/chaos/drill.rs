@@ -80,7 +80,7 @@ async fn failures(bed: &mut Testbed, nemesis: Option<Nemesis>, flags: &str) -> R
 async fn fails_if_the_balancer_waits_for_a_frozen_master_or_has_one_backend() -> Result<()> {
     let mut bed = start(BalancerKind::HaProxy).await?;
     let freeze = Some(Nemesis::Freeze(Who::Leader));
-    // The routes and timeouts of 0.6.0.
+    // Give HAProxy the routes and timeouts that release 0.6.0 shipped.
     reconfigure_haproxy(&mut bed, |line| match line {
         _ if line.starts_with("use_backend poll_retries") => "",
         _ if line.starts_with("http-request set-timeout") => {
@@ -92,7 +92,7 @@ async fn fails_if_the_balancer_waits_for_a_frozen_master_or_has_one_backend() ->
     let findings = failures(&mut bed, freeze.clone(), "--duration=7s").await?;
     assert!(findings.contains("callers failed: the load balancer keeps long polls"));
 
-    // Those of 0.3.0.
+    // Give HAProxy the routes and timeouts that release 0.3.0 shipped.
     let flags = "--duration=8s --rounds=3 --no-push";
     reconfigure_haproxy(&mut bed, |line| {
         match line.starts_with("http-request set-timeout") {

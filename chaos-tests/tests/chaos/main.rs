@@ -1,4 +1,5 @@
-//! Chaos: what the testbed itself promises, and that each nemesis bites. Needs root (see [`mooncake_testbed::testbed`]).
+//! Chaos tests: they check the testbed itself, and the effect of each nemesis (injected fault) on a cluster. They need
+//! root (see [`mooncake_testbed::testbed`]).
 
 mod abandoned_writes;
 mod balancers;
@@ -13,5 +14,5 @@ mod source_outage;
 
 use std::time::Duration;
 
-/// Long enough for anything here on a busy 2-core machine; a hang fails, it does not wait for ever.
+/// The timeout that turns a hang into a failure. It suffices for any step on a busy 2-core machine.
 const LONG: Duration = Duration::from_secs(60);

@@ -77,7 +77,7 @@ async fn a_node_tries_every_address_of_a_name() -> Result<()> {
         ..Default::default()
     })?;
     let (dir, address) = (cluster.dir().to_owned(), cluster.rpc_addresses[0].clone());
-    // Like a frozen master, it accepts connections. Resolvers sort it first.
+    // This listener accepts connections and never responds, like a frozen master. Resolvers sort its address first.
     let _silent = std::net::TcpListener::bind(&address)?;
     for text in cluster.masters[0]
         .args_mut()
@@ -97,7 +97,7 @@ async fn a_node_tries_every_address_of_a_name() -> Result<()> {
     cluster.start_all().await
 }
 
-/// Resolves every name to 127.0.0.`host`, for one second.
+/// A name server that resolves every name to 127.0.0.`host`, with a TTL of one second.
 async fn serve_dns(socket: UdpSocket, host: watch::Receiver<u8>) -> Result<()> {
     const HEADER: usize = 12;
     let mut query = [0; 512];
@@ -127,7 +127,7 @@ async fn failover_and_transfers_outlast_slow_and_dead_name_servers() -> Result<(
         allow_sources: vec![models.path().display().to_string()],
         ..Default::default()
     })?;
-    // The first one never responds, so every look-up takes a second, which is longer than any connect deadline.
+    // The first name server never responds, so every look-up takes a second, which is longer than any connect deadline.
     let servers = [1, 2].map(|n| format!("127.53.{}.{n}", rand::random::<u8>()));
     let _silent = UdpSocket::bind((&*servers[0], 53)).await?;
     let socket = UdpSocket::bind((&*servers[1], 53)).await?;

@@ -19,7 +19,7 @@ struct Site {
 }
 
 impl Site {
-    /// A target gets a download for its network after `grace` without a supplier.
+    /// Starts a fleet in which a target that reaches no supplier for `grace` gets its own download from the source.
     async fn start(clients: usize, grace: &str) -> Result<Self> {
         let mut options = TestbedOptions {
             clients,
@@ -40,7 +40,7 @@ impl Site {
         })
     }
 
-    /// The nodes before `at` and the others drop each other's packets.
+    /// Partitions the nodes into those before index `at` and the rest.
     fn split(&mut self, at: usize) -> Result<()> {
         let hosts = Vec::from_iter((0..self.bed.cluster.nodes.len()).map(client_host));
         let hosts = Vec::from_iter(hosts.iter().map(String::as_str));
@@ -50,7 +50,7 @@ impl Site {
             .map(drop)
     }
 
-    /// The node refuses connections to its data port, and registers again.
+    /// Makes the node refuse connections to its data port, and lets it register again.
     async fn put_behind_nat(&mut self, node: usize) -> Result<()> {
         let port = self.bed.data_address(node)?.port();
         for other in (0..self.bed.cluster.nodes.len()).filter(|other| *other != node) {
@@ -111,7 +111,7 @@ impl Site {
 }
 
 #[tokio::test]
-async fn two_networks_download_once_each_across_a_leaders_death_and_then_repair() -> Result<()> {
+async fn two_networks_download_once_each_despite_a_failover_and_can_repair() -> Result<()> {
     let mut site = Site::start(8, "5s").await?;
     site.split(4)?;
     for node in [0, 4] {
@@ -175,7 +175,7 @@ async fn a_brief_outage_costs_no_download() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_pushed_version_says_that_it_cannot_cross_and_arrives_with_a_route() -> Result<()> {
+async fn push_reports_an_unreachable_network_and_completes_once_there_is_a_route() -> Result<()> {
     let mut site = Site::start(3, "2s").await?;
     site.split(2)?;
     let (folder, seed) = (site.model.folder.display(), &site.bed.cluster.nodes[0]);

@@ -1,4 +1,4 @@
-//! A short soak: one round of what `soak` does for hours, with TLS and tokens.
+//! A short soak test: one round of what the `soak` tool runs for hours, with TLS and tokens.
 
 use anyhow::{Result, ensure};
 use mooncake_testbed::{
@@ -23,7 +23,7 @@ async fn a_short_soak_breaks_nothing() -> Result<()> {
         progress: |what| eprintln!("{what}"),
     };
     let judged = round_with(&options, true).await;
-    // The history is worth more than a clean disk.
+    // On failure, keep the output directory, because it has the recorded history.
     let report = match judged {
         Ok(report) => report,
         Err(error) => return Err(error.context(format!("see {}", out.keep().display()))),

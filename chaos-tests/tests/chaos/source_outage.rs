@@ -42,7 +42,7 @@ async fn expect_links(bed: &Testbed, pin: &str, provider: &str, content: &[u8]) 
 
 #[tokio::test]
 async fn jobs_rollbacks_and_exports_succeed_while_the_source_drops_every_packet() -> Result<()> {
-    // The last client's host has only the source.
+    // The last client's host runs only the source.
     let mut options = TestbedOptions {
         clients: NODES + 1,
         balancer: None,

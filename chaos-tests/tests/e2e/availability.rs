@@ -1,4 +1,4 @@
-//! No drain, restart or failing download takes a model from a pin's nodes, and running work follows the pin.
+//! No drain, restart or failing download takes a model from a pin's nodes, and running jobs follow changes to the pin.
 
 use crate::{
     fleet::{EVICTS, FITS_ONE, Fleet, NO_ACCESS, Version},
@@ -12,13 +12,13 @@ use std::{fs, time::Duration};
 
 pub(crate) const SLOW: &str = "--download-limit=2MiB";
 
-/// A version that a [`SLOW`] node needs a few seconds for.
+/// Creates a version that takes a [`SLOW`] node a few seconds to fetch.
 pub(crate) fn large(fleet: &Fleet, name: &str) -> Result<Version> {
     Version::create(&fleet.sources, name, &[("weights.bin", 10 << 20)])
 }
 
 #[tokio::test]
-async fn a_drain_keeps_the_link_until_the_replacement_has_one_and_stays_in_the_pool() -> Result<()> {
+async fn drain_keeps_the_pin_link_until_a_replacement_in_the_same_pool_has_one() -> Result<()> {
     let mut fleet = Fleet::start(&["--label=pool=a"]).await?;
     let v1 = large(&fleet, "m@v1")?;
     fleet
@@ -71,14 +71,14 @@ async fn a_node_leaves_without_waiting_for_another_nodes_transfer() -> Result<()
     fleet.stop(1).await?;
     fleet.ok("nodes remove n1:1").await?;
     assert!(!fleet.has(2, &v1));
-    // The slow node's own drain ends its transfer.
+    // Draining the slow node itself ends its transfer.
     fleet.ok("nodes drain n2:1 --wait").await?;
     assert!(!fleet.has(2, &v1));
     Ok(())
 }
 
 #[tokio::test]
-async fn a_count_moves_off_a_node_that_cannot_take_the_update() -> Result<()> {
+async fn pin_with_a_count_moves_off_a_node_that_cannot_fit_the_update() -> Result<()> {
     let mut fleet = Fleet::start(&[FITS_ONE]).await?;
     fleet.pin("create --count=1", "m@v1", &[0]).await?;
     fleet.join(1, "").await?;
@@ -112,7 +112,7 @@ async fn a_pool_that_boots_node_by_node_keeps_its_pins_where_they_were() -> Resu
 }
 
 #[tokio::test]
-async fn a_count_spreads_over_racks() -> Result<()> {
+async fn pin_with_a_count_spreads_over_racks() -> Result<()> {
     let fleet = Fleet::start(&[
         "--label=rack=a",
         "--label=rack=a",
@@ -130,7 +130,7 @@ async fn a_count_spreads_over_racks() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_missing_shard_makes_no_other_pool_evict() -> Result<()> {
+async fn missing_file_at_the_source_causes_no_eviction_in_other_pools() -> Result<()> {
     let fleet = Fleet::start(&["--label=pool=a", EVICTS, EVICTS]).await?;
     let own = fleet.stage("own@v1", &[0, 1, 2]).await?;
     let v1 = fleet.version("m@v1")?;
@@ -192,7 +192,7 @@ async fn a_rollback_raises_the_priority_of_a_running_job() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_source_with_the_wrong_content_is_left_alone_until_a_retry_is_asked_for() -> Result<()> {
+async fn source_with_wrong_content_is_not_read_again_until_a_manual_retry() -> Result<()> {
     let mut fleet = Fleet::start(&[""]).await?;
     let v1 = fleet.version("m@v1")?;
     let (file, other) = (
@@ -285,7 +285,7 @@ async fn after_a_rollback_to_a_lost_version_every_new_node_falls_back() -> Resul
     fleet.join(1, "").await?;
     fleet.wait_links(&[1], &kept).await?;
     fleet.ok("pin rollback chat").await?;
-    // It joins between the two failed downloads, after which the source is left alone for minutes.
+    // This node joins between the two failed downloads. After the second, the source is not tried again for minutes.
     fleet.join(2, "").await?;
     fleet.wait_links(&[1, 2], &kept).await?;
     assert!(!fleet.has(2, &lost));

@@ -13,13 +13,14 @@ use std::{
 use tokio::{task::JoinSet, time::sleep};
 
 const POLLS: usize = 2400;
-/// Callers that read ten times a second, beside the long polls.
+/// The number of callers that read ten times a second, in addition to the long polls.
 const READERS: usize = 8;
-/// Long polls begin at this interval. TLS handshakes with its callers are no part of a failover.
+/// The interval between the starts of the long polls, which spreads out the callers' TLS handshakes. Their cost is not
+/// part of a failover.
 const RAMP: Duration = Duration::from_millis(10);
 /// How long errors are counted after each fault.
 const WATCH: Duration = Duration::from_secs(8);
-/// The longest time that long polls may stay away from the leader.
+/// The time within which the long polls must reach the leader again after a fault.
 const MOVE_WITHIN: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -41,7 +42,7 @@ struct Load {
 struct Outcome {
     victim: usize,
     errors: BTreeMap<usize, String>,
-    /// From the fault until the leader was last seen without all the long polls.
+    /// The time from the fault until the leader was last seen without all the long polls.
     moved_after: Duration,
     balancer_log: String,
 }
@@ -158,7 +159,7 @@ impl Load {
         Ok(self.bed.balancer.as_ref().context("no balancer")?.process.log())
     }
 
-    /// Waits until the waits that end have given each master its share of the polls again.
+    /// Waits until the renewed long polls are spread over all masters again.
     async fn spread(&mut self) -> Result<()> {
         let began = Instant::now();
         for master in 0..3 {

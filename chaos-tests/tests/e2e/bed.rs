@@ -1,4 +1,4 @@
-//! What most tests start with: a model behind an HTTP source, and a cluster that may read it.
+//! The common test setup: a model behind an HTTP source, and a cluster that may read it.
 #![allow(dead_code, reason = "two test programs each use a part")]
 
 use anyhow::{Context, Result};
@@ -11,9 +11,9 @@ use mooncake_testing::eventually;
 use serde_json::Value;
 use std::{collections::BTreeSet, time::Duration};
 
-/// Long enough for any job of these tests on a busy 2-core machine; a hang fails, it does not wait for ever.
+/// The timeout that turns a hang into a failure. It suffices for any job on a busy 2-core machine.
 pub(crate) const JOB: Duration = Duration::from_secs(300);
-/// Block size of models as small as these.
+/// The block size of the small models in these tests.
 pub(crate) const BLOCK_BYTES: u64 = 256 << 10;
 
 pub(crate) struct Bed {
@@ -24,12 +24,13 @@ pub(crate) struct Bed {
 }
 
 impl Bed {
-    /// Three masters, three clients, a model of these files, a source limited to `rate` bytes per second.
+    /// Starts three masters, three clients, and a source limited to `rate` bytes per second that has a model of these
+    /// files.
     pub(crate) async fn start(id: &str, files: &[(&str, u64)], rate: Option<u64>) -> Result<Self> {
         Self::start_with(id, files, rate, ClusterOptions::calm()).await
     }
 
-    /// The same with other options; the source and the model's folder are allowed in any case.
+    /// Like [`Self::start`], with other options. The clients may always read the HTTP source and the model's directory.
     pub(crate) async fn start_with(
         id: &str,
         files: &[(&str, u64)],
@@ -51,12 +52,12 @@ impl Bed {
         })
     }
 
-    /// A request from the source with client `seed` as the seed.
+    /// Builds a job request that downloads from the HTTP source, with client `seed` as the seed.
     pub(crate) fn request(&self, job_id: &str, seed: usize, targets: &[usize]) -> Result<Value> {
         self.request_from(&self.source.url, job_id, seed, targets)
     }
 
-    /// The same with the sources below another folder or URL.
+    /// Like [`Self::request`], with the files' sources below the directory or URL `base`.
     pub(crate) fn request_from(
         &self,
         base: &str,
@@ -69,21 +70,21 @@ impl Bed {
         self.model.request(job_id, base, &nodes[seed], &targets)
     }
 
-    /// Creates a job and waits until it has ended, however.
+    /// Creates a job, waits until it has ended with any outcome, and returns its status.
     pub(crate) async fn end_of(&mut self, body: &Value) -> Result<Value> {
         self.cluster.create(body).await?;
         let id = body["job_id"].as_str().context("job_id")?;
         self.cluster.wait_ended(id, JOB).await
     }
 
-    /// Posts such a request with client 0 as the seed, for all three clients.
+    /// Creates a job from the HTTP source for all three clients, with client 0 as the seed.
     pub(crate) async fn post_to_all(&mut self, job_id: &str) -> Result<()> {
         let body = self.request(job_id, 0, &[0, 1, 2])?;
         self.cluster.create(&body).await?;
         Ok(())
     }
 
-    /// Waits until client `node` has verified more than `bytes`; gives the snapshot.
+    /// Waits until client `node` has verified more than `bytes`, and returns the job's status.
     pub(crate) async fn wait_bytes(&mut self, job_id: &str, node: usize, bytes: u64) -> Result<Value> {
         let node = self.cluster.nodes[node].clone();
         self.cluster
@@ -91,8 +92,8 @@ impl Bed {
             .await
     }
 
-    /// Waits until client `node` has recorded at least so many bytes of verified blocks, which a kill does not take
-    /// from it; gives the blocks.
+    /// Waits until the journal of client `node` has at least `bytes` of verified blocks, which then survive a kill.
+    /// Returns those blocks.
     pub(crate) async fn wait_journaled(&self, node: usize, bytes: u64) -> Result<Vec<u32>> {
         eventually("the journal has it", async || {
             let blocks = journaled_blocks(&self.cluster.roots[node])?;
@@ -109,7 +110,7 @@ impl Bed {
         .await
     }
 
-    /// Compares what client `node` has in staging with the model.
+    /// Compares the staging directory of client `node` with the model.
     pub(crate) fn assert_in_staging(&self, node: usize) -> Result<()> {
         let folders = staging_folders(&self.cluster.roots[node]);
         let [folder] = &folders[..] else {
@@ -118,7 +119,7 @@ impl Bed {
         self.model.assert_equal(folder.to_str().context("UTF-8")?)
     }
 
-    /// Waits for `completed`.
+    /// Waits until the job has ended, and asserts that it has completed.
     pub(crate) async fn completed(&mut self, job_id: &str) -> Result<Value> {
         let done = self.cluster.wait_ended(job_id, JOB).await?;
         assert_eq!(done["status"], "completed", "{done:#}");
@@ -142,7 +143,7 @@ impl Bed {
             .assert_equal(placement["local_path"].as_str().context("local_path")?)
     }
 
-    /// The source served each byte of the model exactly once.
+    /// Asserts that the source served each byte of the model exactly once.
     pub(crate) fn assert_served_once(&self) -> Result<()> {
         assert_eq!(
             (self.source.bytes_served(), self.source.bytes_served_again()),
@@ -151,8 +152,8 @@ impl Bed {
         Ok(())
     }
 
-    /// Each interrupted request was resumed at its last whole block. The source cannot tell whether a node has read the
-    /// last block that it sent, so a request also counts as interrupted if another one ends where it does.
+    /// Asserts that each interrupted request was resumed at its last whole block. The source cannot tell whether a node
+    /// has read the last block that it sent, so a request also counts as interrupted if another one ends where it does.
     pub(crate) fn assert_interrupted_requests_cost_a_block_each(&self) {
         let mut interrupted = self.source.broken_requests();
         for (path, ranges) in self.source.whole_requests() {
@@ -170,7 +171,7 @@ impl Bed {
         );
     }
 
-    /// What all clients fetched although they had fetched it before.
+    /// Returns the bytes that were fetched more than once, summed over all clients.
     pub(crate) async fn refetched_bytes(&self) -> Result<u64> {
         let mut total = 0;
         for client in 0..self.cluster.clients.len() {
@@ -183,7 +184,7 @@ impl Bed {
     }
 }
 
-/// Verified bytes on a node, as a snapshot has them.
+/// Returns the node's verified bytes according to a job status.
 pub(crate) fn staged_bytes(snapshot: &Value, node: &str) -> u64 {
     let placements = snapshot["placements"]
         .as_array()

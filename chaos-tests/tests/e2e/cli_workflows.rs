@@ -188,7 +188,7 @@ async fn a_stalled_pin_is_explained() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_held_up_seed_is_named_on_other_nodes_and_after_the_deadline() -> Result<()> {
+async fn stalled_seed_is_named_on_other_nodes_and_after_the_deadline() -> Result<()> {
     let fleet = Fleet::start(&["", ""]).await?;
     fleet.source.hold_at(0);
     let version = fleet.over_http(&fleet.version("m@r1")?);
@@ -214,7 +214,7 @@ async fn a_held_up_seed_is_named_on_other_nodes_and_after_the_deadline() -> Resu
 }
 
 #[tokio::test]
-async fn a_long_hash_suggests_the_file_url_if_a_node_can_read_it() -> Result<()> {
+async fn hashing_a_large_directory_suggests_a_file_url_if_a_node_can_read_it() -> Result<()> {
     let fleet = Fleet::start(&[""]).await?;
     let (readable, elsewhere) = (fleet.sources.join("m"), tempfile::tempdir()?);
     fs::create_dir(&readable)?;

@@ -11,7 +11,8 @@ use serde_json::Value;
 use std::{fs, ops::Range, path::PathBuf};
 
 const BYTES: usize = 8 << 20;
-/// Loopback is faster than the codec, so `auto` would send most blocks without a base raw.
+/// Forces compression. Loopback is faster than the codec, so `auto` would send most blocks that have no base
+/// uncompressed.
 const ON: &str = "--compression=on";
 const FAILURES: &str = "mooncake_client_decode_failures_total";
 
@@ -96,13 +97,13 @@ async fn deltas_follow_tensors_into_other_files_and_to_a_named_base() -> Result<
         )
         .await?;
     let unrelated = fleet.weights("m@r4", &Weights::synthetic(BYTES), 1)?;
-    // Only its header resembles the base.
+    // Only the header of the unrelated version resembles the base.
     assert_wire(&fleet.send(&unrelated, "--all").await?, 0.6..0.72, Some("r3"));
     Ok(())
 }
 
 #[tokio::test]
-async fn a_pin_and_the_choice_of_a_seed_find_the_base() -> Result<()> {
+async fn pin_update_and_seed_selection_find_the_delta_base() -> Result<()> {
     let (fleet, mut weights) = (Fleet::start(&["", "", ""]).await?, Weights::synthetic(BYTES));
     let first = fleet.weights("step100@r1", &weights, 1)?;
     fleet
@@ -135,7 +136,7 @@ async fn a_pin_and_the_choice_of_a_seed_find_the_base() -> Result<()> {
 }
 
 #[tokio::test]
-async fn the_seed_has_the_base_of_most_targets() -> Result<()> {
+async fn chosen_seed_has_the_delta_base_that_most_targets_have() -> Result<()> {
     let (fleet, weights) = (Fleet::start(&[""; 3]).await?, Weights::synthetic(BYTES));
     let first = fleet.weights("m@r1", &Weights::synthetic(BYTES), 1)?;
     fleet.send(&first, "--to=n0:1").await?;
@@ -248,7 +249,7 @@ async fn nodes_without_compression_or_the_base_leave_the_others_their_deltas() -
 }
 
 #[tokio::test]
-async fn noise_and_malformed_headers_go_raw() -> Result<()> {
+async fn random_data_and_malformed_headers_are_sent_uncompressed() -> Result<()> {
     let fleet = Fleet::start(&[ON; 2]).await?;
     let noise = fleet.weights("m@r1", &Weights::synthetic(BYTES).step(1.0, i16::MAX), 1)?;
     let malformed = fleet.weights("m@r2", &Weights::synthetic(BYTES), 1)?;

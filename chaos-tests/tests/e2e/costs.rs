@@ -1,4 +1,4 @@
-//! What a finished job says about its cost.
+//! Tests the cost that a finished job reports.
 
 use crate::fleet::{Fleet, VERSION_BYTES};
 use anyhow::Result;
@@ -9,7 +9,7 @@ fn bytes(job: &Value) -> Value {
 }
 
 #[tokio::test]
-async fn the_cost_of_a_job_outlives_its_leader_and_its_nodes() -> Result<()> {
+async fn job_cost_is_kept_after_its_leader_and_nodes_are_gone() -> Result<()> {
     let mut fleet = Fleet::launch(3, "", &["--label=zone=a", "--label=zone=b"]).await?;
     let version = fleet.version("m@r1")?;
     let shown = fleet
@@ -34,7 +34,7 @@ async fn the_cost_of_a_job_outlives_its_leader_and_its_nodes() -> Result<()> {
 }
 
 #[tokio::test]
-async fn jobs_are_found_by_pin_and_time_and_what_is_unknown_is_not_zero() -> Result<()> {
+async fn jobs_are_found_by_pin_and_time_and_unknown_costs_are_not_shown_as_zero() -> Result<()> {
     for (masters, figures) in [
         ("", "source 1.0 MiB, peers 1.0 MiB, across zones unknown"),
         (

@@ -1,4 +1,4 @@
-//! What must be safe without any option.
+//! Tests that the default configuration is secure.
 
 use crate::fleet::Fleet;
 use anyhow::Result;
@@ -95,7 +95,7 @@ async fn without_tokens_other_machines_get_only_probes() -> Result<()> {
     let status = get_from(&bed, &master_host(0), &local("cluster"), &[])?;
     let status: serde_json::Value = serde_json::from_str(status.trim_end_matches(" 200"))?;
     for (at, master) in masters.iter().enumerate() {
-        // Two of the three forward this.
+        // Two of the three masters are followers, and forward this request.
         assert_served(get_from(&bed, &master_host(at), &local("nodes"), &[])?);
         assert_served(get_from(&bed, "src", &format!("{master}/metrics"), &[])?);
         let disk_id = status["members"][at]["disk_id"].as_str().unwrap();
@@ -125,7 +125,8 @@ async fn without_tokens_other_machines_get_only_probes() -> Result<()> {
     )?);
     assert_served(get_from(&bed, "src", &format!("{node}/metrics"), &[])?);
 
-    // The master that receives a request judges it, and the leader does not judge it again.
+    // The master that receives a request checks the caller's address. The leader does not check a forwarded request
+    // again.
     bed.cluster.masters[0].kill();
     eventually("another master leads", async || {
         Ok(get_from(&bed, &master_host(1), &local("nodes"), &[])?.ends_with(" 200"))
@@ -144,7 +145,7 @@ async fn without_tokens_other_machines_get_only_probes() -> Result<()> {
 }
 
 #[tokio::test]
-async fn without_tokens_foreign_names_and_proxied_callers_are_refused() -> Result<()> {
+async fn without_tokens_unknown_host_names_and_proxied_callers_are_refused() -> Result<()> {
     let hub = reserve_port();
     let cluster = Cluster::start(ClusterOptions {
         clients: 1,
@@ -176,10 +177,10 @@ async fn without_tokens_foreign_names_and_proxied_callers_are_refused() -> Resul
 }
 
 #[tokio::test]
-async fn dev_serves_no_other_user() -> Result<()> {
+async fn dev_cluster_refuses_other_users() -> Result<()> {
     let dir = tempfile::tempdir()?;
     fs::set_permissions(dir.path(), Permissions::from_mode(0o755))?;
-    // A namespace of its own has all ports free.
+    // All ports are free in a separate network namespace.
     let bed = Testbed::prepare(TestbedOptions::default()).await?;
     let namespace = &bed.network.host("src")?.namespace;
     let args = vec![
@@ -245,13 +246,13 @@ async fn other_users_cannot_read_what_a_master_stores() -> Result<()> {
         .ok(&format!("cluster snapshot save {}", backup.display()))
         .await?;
 
-    // As an earlier release or a kubelet leaves it.
+    // Make the data world-readable, as an earlier release or a kubelet leaves it.
     fleet.cluster.masters[0].kill();
     mooncake_testbed::testbed::command("chmod", &["-R", "go+rX", &data.to_string_lossy()], "")?;
     assert!(public_files(&data)?.contains("/db/"));
     fleet.start_masters().await?;
     assert_eq!(public_files(&data)?, "");
-    // These stay closed where the data directory is a volume's root, which only root could close.
+    // The subdirectories stay private even if the data directory is a volume's root, whose mode only root can change.
     fs::set_permissions(&data, Permissions::from_mode(0o755))?;
     let public = public_files(&data)?;
     assert!(
@@ -266,8 +267,8 @@ async fn other_users_cannot_read_what_a_master_stores() -> Result<()> {
 }
 
 #[tokio::test]
-async fn restored_tokens_open_nothing_until_they_are_confirmed() -> Result<()> {
-    // The hold is the way back to 0.6.0, so none of this may need a newer format.
+async fn restored_tokens_grant_no_access_until_they_are_confirmed() -> Result<()> {
+    // Holding the cluster version allows a downgrade to 0.6.0, so nothing here may need a newer format.
     let mut fleet = Fleet::prepare(ClusterOptions {
         masters: 1,
         clients: 1,
@@ -343,7 +344,7 @@ async fn restored_tokens_open_nothing_until_they_are_confirmed() -> Result<()> {
 }
 
 #[tokio::test]
-async fn only_a_uuid_can_be_abbreviated() -> Result<()> {
+async fn only_a_job_id_that_is_a_uuid_can_be_abbreviated() -> Result<()> {
     const UUID: &str = "1f3a9c2e-7b1d-4e0a-9c55-0d2f6a8b4e17";
     let fleet = Fleet::start(&[""]).await?;
     let version = fleet.version("m@r1")?;

@@ -55,7 +55,7 @@ fn cached_bytes(file: &str) -> Result<u64> {
 }
 
 #[tokio::test]
-async fn every_file_system_stages_true_copies() -> Result<()> {
+async fn direct_io_stages_correct_copies_on_every_file_system() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let kinds = ["xfs", "btrfs", "tmpfs", "ramfs", "overlay"];
     let mounts = kinds.iter().map(|kind| Mount::new(dir.path(), kind));
@@ -93,7 +93,7 @@ async fn download_checksum_and_relays_use_neither_page_cache_nor_disk_reads() ->
         client_args: vec!["--direct-io=on".into()],
         ..ClusterOptions::calm()
     };
-    // Slow enough that the targets subscribe before most blocks are written.
+    // The source is slow enough that the targets subscribe before most blocks are written.
     let mut bed = Bed::start_with("m", &FILES, Some(LARGE_BYTES / 3), options).await?;
     let pids = bed
         .cluster

@@ -9,7 +9,7 @@ use mooncake_testing::eventually;
 use serde_json::Value;
 use std::{collections::BTreeMap, fs, process::Output};
 
-/// The environment of `mooncakectl`.
+/// The environment variables with which `mooncakectl` runs.
 #[derive(Clone, Default)]
 struct Operator(BTreeMap<&'static str, String>);
 
@@ -88,7 +88,7 @@ fn options(masters: usize, clients: usize) -> ClusterOptions {
 }
 
 #[tokio::test]
-async fn faults_of_masters() -> Result<()> {
+async fn doctor_finds_problems_of_masters() -> Result<()> {
     let mut cluster = Cluster::start(options(3, 1)).await?;
     let leader = cluster.leader().await?;
     let operator = Operator::of(&cluster.endpoints[leader]);
@@ -125,7 +125,7 @@ async fn faults_of_masters() -> Result<()> {
 }
 
 #[tokio::test]
-async fn faults_of_nodes() -> Result<()> {
+async fn doctor_finds_problems_of_nodes() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let disk = Disk::create(dir.path(), "disk", 32 << 20)?;
     let mut cluster = Cluster::start(ClusterOptions {
@@ -218,7 +218,7 @@ async fn faults_of_nodes() -> Result<()> {
 }
 
 #[tokio::test]
-async fn faults_of_certificates_and_tokens() -> Result<()> {
+async fn doctor_finds_problems_of_certificates_and_tokens() -> Result<()> {
     const TOKEN: &str = "an-admin-token-that-only-this-test-uses";
     let mut cluster = Cluster::prepare(&options(1, 1))?;
     let dir = cluster.dir().display().to_string();

@@ -60,7 +60,7 @@ async fn a_dry_run_names_the_evictions_and_counts_neither_a_last_copy_nor_one_in
 }
 
 #[tokio::test]
-async fn a_dry_run_of_a_file_adds_up_its_pins() -> Result<()> {
+async fn dry_run_of_a_pin_file_adds_up_the_space_of_its_pins() -> Result<()> {
     let fleet = Fleet::start(&[FITS_ONE]).await?;
     let (a, b) = (fleet.version("a@r1")?, fleet.version("b@r1")?);
     let file = fleet.cluster.dir().join("pins.json");
@@ -81,7 +81,7 @@ async fn a_dry_run_of_a_file_adds_up_its_pins() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_dry_run_of_a_file_checks_each_pool_of_one_version() -> Result<()> {
+async fn dry_run_of_a_pin_file_checks_each_pool_that_gets_the_same_version() -> Result<()> {
     let fleet = Fleet::start(&["", FITS_ONE]).await?;
     fleet.stage("old@r1", &[1]).await?;
     let (new, file) = (fleet.version("new@r1")?, fleet.cluster.dir().join("pins.json"));
@@ -93,7 +93,7 @@ async fn a_dry_run_of_a_file_checks_each_pool_of_one_version() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_count_passes_over_a_full_node_that_does_not_evict_even_for_a_better_spread() -> Result<()> {
+async fn count_skips_a_full_node_without_eviction_even_if_it_would_improve_the_spread() -> Result<()> {
     let full = format!("{FITS_ONE} --label=rack=z");
     let fleet = Fleet::start(&["--label=rack=a", "--label=rack=a", &full]).await?;
     fleet.stage("old@r1", &[0, 2]).await?;

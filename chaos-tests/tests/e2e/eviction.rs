@@ -6,7 +6,7 @@ use mooncake_model_files::lease::Leases;
 use mooncake_testing::eventually;
 use std::fs::File;
 
-/// Space for three versions.
+/// Flags of an evicting node that has space for three versions.
 const EVICTS_FOURTH: &str = "--max-store-size=1792KiB --evict";
 
 #[tokio::test]
@@ -84,7 +84,7 @@ async fn keep_last_copy_protects_the_old_versions_of_a_pin() -> Result<()> {
     let v1 = fleet
         .pin("create --all --keep-last-copy --keep=1", "m@v1", &[0])
         .await?;
-    // An update without the flag leaves it set.
+    // An update that omits `--keep-last-copy` leaves the setting on.
     let v2 = fleet.pin("update", "m@v2", &[0]).await?;
     fleet.pin("update", "m@v3", &[0]).await?;
     assert_eq!(fleet.json("pin get chat").await?["keep_last_copy"], true);
@@ -237,7 +237,7 @@ async fn retrying_the_job_of_a_pin_does_not_protect_its_version() -> Result<()> 
 }
 
 #[tokio::test]
-async fn a_lease_holds_off_eviction_and_deletion_across_restarts() -> Result<()> {
+async fn lease_blocks_eviction_and_deletion_across_restarts() -> Result<()> {
     let mut fleet = Fleet::start(&["", EVICTS]).await?;
     let model = fleet.stage("m@r1", &[0, 1]).await?;
     let (root, copy) = (fleet.cluster.roots[1].clone(), fleet.copy(1, &model));
@@ -265,7 +265,7 @@ async fn a_lease_holds_off_eviction_and_deletion_across_restarts() -> Result<()>
 }
 
 #[tokio::test]
-async fn a_pin_withdraws_the_deletion_that_a_lease_holds_off() -> Result<()> {
+async fn pin_cancels_a_deletion_that_a_lease_has_blocked() -> Result<()> {
     let mut fleet = Fleet::start(&["", ""]).await?;
     let model = fleet.stage("m@r1", &[0, 1]).await?;
     let (root, copy) = (fleet.cluster.roots[1].clone(), fleet.copy(1, &model));

@@ -1,4 +1,4 @@
-//! `pin export` prints what was asked, and a repeated request keeps its version.
+//! `pin export` prints what was requested, and a repeated request keeps its version.
 
 use crate::fleet::Fleet;
 use anyhow::Result;
@@ -11,7 +11,7 @@ use std::{fs, path::PathBuf, time::Duration};
 const PINS: usize = 8;
 const COMMANDS: usize = 30;
 
-/// A directory whose files depend on its name, and were written long ago.
+/// Creates a model directory with old modification times, and with content that depends on its name.
 fn model(fleet: &Fleet, name: &str) -> Result<PathBuf> {
     let directory = fleet.sources.join(name);
     fs::create_dir_all(directory.join(".git"))?;
@@ -32,7 +32,7 @@ async fn export(fleet: &Fleet) -> Result<(String, String)> {
     Ok((format!("apply -f {} --prune --watch", file.display()), warnings))
 }
 
-/// All that a file must reproduce.
+/// Returns the fields of each pin that an exported file must reproduce.
 async fn pins(fleet: &Fleet) -> Result<Vec<Value>> {
     let list = fleet.json("pin list").await?;
     let fields = [
@@ -52,7 +52,7 @@ async fn pins(fleet: &Fleet) -> Result<Vec<Value>> {
     ))
 }
 
-/// A new source with random options.
+/// Creates a new source, and returns the arguments that pin it with random options.
 fn random_version(fleet: &Fleet, rng: &mut StdRng, number: usize) -> Result<String> {
     let name = format!("m{number}");
     let (path, url) = (model(fleet, &name)?.display().to_string(), &fleet.source.url);
@@ -120,7 +120,7 @@ async fn export_and_apply_give_the_same_pins_after_random_options_and_updates() 
             2 if fleet.json(&format!("pin get p{pin}")).await?["previous"] != json!([]) => {
                 format!("rollback p{pin}")
             }
-            // This request may change nothing but its record.
+            // This update selects the same files, so only the pin's stored request may change.
             3 => format!("update p{pin} {} --exclude=absent", latest[pin]),
             _ => {
                 latest[pin].clone_from(&version);
@@ -149,7 +149,7 @@ async fn export_and_apply_give_the_same_pins_after_random_options_and_updates() 
 }
 
 #[tokio::test]
-async fn a_source_that_has_left_its_lock_is_refused_until_the_lock_is_removed() -> Result<()> {
+async fn source_that_differs_from_its_lock_is_refused_until_the_lock_is_removed() -> Result<()> {
     let fleet = Fleet::start(&[""]).await?;
     for (name, scheme) in [("hashed", ""), ("listed", "file://")] {
         let directory = model(&fleet, name)?;
@@ -237,7 +237,7 @@ async fn apply_keeps_the_version_of_a_source_without_etags_or_times() -> Result<
 }
 
 #[tokio::test]
-async fn the_same_bytes_with_a_new_time_start_no_rollout() -> Result<()> {
+async fn same_bytes_with_a_new_modification_time_start_no_rollout() -> Result<()> {
     let fleet = Fleet::start(&[""]).await?;
     let file = fleet.sources.join("w.bin");
     let write = |content: &str, time_s| {

@@ -1,4 +1,4 @@
-//! Failures end in `failed` with a reason a person can act on, and never in a final folder that is not whole.
+//! A failed job gives a reason that an operator can act on, and never leaves an incomplete final directory.
 
 use crate::{JOB, bed::Bed};
 use anyhow::{Context, Result, ensure};
@@ -6,7 +6,7 @@ use mooncake_testbed::{Behaviour, Cluster, ClusterOptions, Model, model::final_f
 use serde_json::{Value, json};
 use std::{path::PathBuf, process::Command};
 
-/// The job failed because its seed did, and left nothing behind.
+/// Asserts that the job failed because its seed did, and left nothing behind.
 fn assert_seed_failed(cluster: &Cluster, job: &Value, reason: &[&str]) {
     assert_eq!(job["status"], "failed", "{job:#}");
     let seed = cluster.placement(job, 0);
@@ -32,7 +32,7 @@ fn assert_seed_failed(cluster: &Cluster, job: &Value, reason: &[&str]) {
 }
 
 #[tokio::test]
-async fn seed_failures_say_why_and_leave_nothing() -> Result<()> {
+async fn seed_failures_give_a_reason_and_leave_no_files() -> Result<()> {
     let mut bed = Bed::start("seedfail", &[("a.bin", 3 << 20), ("b.bin", 2 << 20)], None).await?;
     let folder = bed.model.folder.display().to_string();
 
@@ -55,7 +55,7 @@ async fn seed_failures_say_why_and_leave_nothing() -> Result<()> {
     let cut = bed.request("cut", 0, &ALL)?;
     seed_fails(&mut bed, &cut, &["range"]).await?;
 
-    // The key is free and the cluster is well.
+    // The failures have not used up the model's name, and the cluster still works.
     bed.source.behave(Behaviour::Honest);
     let good = bed.request("good", 0, &ALL)?;
     bed.cluster.complete(&good, JOB).await?;
@@ -70,7 +70,7 @@ async fn seed_fails(bed: &mut Bed, body: &Value, reason: &[&str]) -> Result<()> 
     Ok(())
 }
 
-/// A small filesystem of its own, unmounted on drop.
+/// A small tmpfs mount, which is unmounted on drop.
 struct Tmpfs(tempfile::TempDir);
 
 impl Tmpfs {
@@ -94,7 +94,7 @@ impl Drop for Tmpfs {
     }
 }
 
-/// Client 2 has this filesystem for its models.
+/// Returns options that put the store of client 2 on this file system.
 fn with_small_disk(disk: &Tmpfs) -> ClusterOptions {
     ClusterOptions {
         client_roots: vec![None, None, Some(disk.0.path().to_owned())],
@@ -102,7 +102,7 @@ fn with_small_disk(disk: &Tmpfs) -> ClusterOptions {
     }
 }
 
-/// Client 2 failed for want of space and published nothing; the others have the model.
+/// Asserts that client 2 failed for lack of space and published nothing, and that the others have the model.
 fn assert_no_space_on_the_third(bed: &Bed, job: &Value) -> Result<()> {
     bed.assert_staged(job, 0)?;
     bed.assert_staged(job, 1)?;
@@ -115,7 +115,7 @@ fn assert_no_space_on_the_third(bed: &Bed, job: &Value) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_full_disk_fails_one_follower_and_spares_the_others() -> Result<()> {
+async fn full_disk_fails_one_target_and_spares_the_others() -> Result<()> {
     let small = Tmpfs::mount("16m")?;
     let mut bed = Bed::start_with("fulldisk", &[("a.bin", 24 << 20)], None, with_small_disk(&small)).await?;
     let body = bed.request("full", 0, &ALL)?;
@@ -124,7 +124,7 @@ async fn a_full_disk_fails_one_follower_and_spares_the_others() -> Result<()> {
     assert_no_space_on_the_third(&bed, &job)?;
     let reason = job["last_error"].as_str().context("reason")?;
     assert!(reason.contains(&bed.cluster.nodes[2]), "{job:#}");
-    // The clients end before their disk does.
+    // Stop the clients before their disk is unmounted.
     drop(bed);
     Ok(())
 }
@@ -180,16 +180,16 @@ async fn a_transfer_into_tmpfs_reserves_its_space_without_allocating_it() -> Res
     Ok(())
 }
 
-/// The disk fills up in the middle: somebody else takes the space that was free at the start.
+/// Another program takes the space that was free when the transfer started.
 #[tokio::test]
-async fn a_disk_that_fills_up_in_the_middle_stages_whole_or_fails_clearly() -> Result<()> {
+async fn disk_that_fills_up_mid_transfer_stages_a_complete_copy_or_fails_clearly() -> Result<()> {
     let small = Tmpfs::mount("20m")?;
     let files = [("a.bin", 16 << 20)];
     let mut bed = Bed::start_with("fillup", &files, Some(4 << 20), with_small_disk(&small)).await?;
     bed.source.hold_at(8 << 20);
     bed.post_to_all("fillup").await?;
     bed.wait_bytes("fillup", 2, 0).await?;
-    // Until nothing fits any more.
+    // Fill the disk completely.
     let mut hog = std::fs::File::create(small.0.path().join("hog"))?;
     while std::io::Write::write_all(&mut hog, &[0; 4096]).is_ok() {}
     bed.source.release();
@@ -206,8 +206,8 @@ async fn a_disk_that_fills_up_in_the_middle_stages_whole_or_fails_clearly() -> R
 }
 
 #[tokio::test]
-async fn a_dead_node_fails_within_the_grace() -> Result<()> {
-    // Long enough that only a node that is dead stays away for so long; the product's own is 30 s.
+async fn placement_on_a_dead_node_fails_after_the_grace_period() -> Result<()> {
+    // The grace period is long enough that only a dead node exceeds it. The default is 30 s.
     let options = ClusterOptions {
         master_args: vec!["--node-grace-s".into(), "5".into()],
         ..ClusterOptions::calm()
@@ -238,7 +238,7 @@ async fn cancel_stops_what_no_other_job_wants() -> Result<()> {
     let mut bed = Bed::start("cancel", &[("a.bin", 16 << 20)], None).await?;
     bed.source.hold_at(8 << 20);
 
-    // Two jobs want it: canceling one stops nothing.
+    // Two jobs need the download, so canceling one of them does not stop it.
     let one = bed.request("one", 0, &[0, 1])?;
     let two = bed.request("two", 0, &[0, 2])?;
     bed.cluster.create(&one).await?;
@@ -270,10 +270,10 @@ async fn cancel_stops_the_download_that_nobody_wants_any_more() -> Result<()> {
     bed.cluster.wait_job("alone", JOB, moving).await?;
     let (status, canceled) = bed.cluster.cancel_at(2, "alone").await?;
     assert_eq!(status, 200, "{canceled:#}");
-    // The seed ends its requests, though nothing is wrong with them.
+    // The seed closes its requests to the source, although they have not failed.
     bed.wait_source_left().await?;
     bed.source.release();
-    // It still does as it is told; and by then it has come back for nothing of the other.
+    // The seed still runs new jobs. Once one has completed, check that the seed has not resumed the canceled download.
     let other = Model::create(&bed.model.folder.join("other"), "other", &[("o.bin", 1 << 20)])?;
     let nodes = &bed.cluster.nodes;
     let base = format!("{}/other", bed.source.url);

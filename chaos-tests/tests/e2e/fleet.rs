@@ -19,7 +19,8 @@ pub(crate) const VERSION_BYTES: u64 = 512 << 10;
 pub(crate) const FITS_ONE: &str = "--max-store-size=768KiB";
 /// Flags of a node that evicts its one version to get the next.
 pub(crate) const EVICTS: &str = "--max-store-size=768KiB --evict";
-/// For tests that wait until a killed or busy node is down. In any other, a stall of the machine would fail a job.
+/// A short grace period, only for tests that wait until a killed or busy node is down. In other tests, it would let a
+/// stall of the test machine fail a job.
 pub(crate) const SHORT_GRACE: &str = "--node-grace-s=2";
 /// Flags of a node that may not read any source of the test.
 pub(crate) const NO_ACCESS: &str = "--allow-source=/nonexistent";
@@ -32,7 +33,7 @@ pub(crate) struct Version {
     pub(crate) folder: PathBuf,
     id: String,
     revision: String,
-    /// Sizes and digests, which outlive the source.
+    /// Each file's size and digest, which stay available after the source is removed.
     files: BTreeMap<String, (u64, String)>,
 }
 
@@ -77,14 +78,14 @@ pub(crate) struct Fleet {
 }
 
 impl Drop for Fleet {
-    /// The test runner shows this only for a test that failed.
+    /// Prints the ends of the logs. The test runner shows them only for a test that failed.
     fn drop(&mut self) {
         eprintln!("{}", self.cluster.log_tails());
     }
 }
 
 impl Fleet {
-    /// One master, and one node for each set of flags.
+    /// Starts one master, and one node for each set of flags.
     pub(crate) async fn start(nodes: &[&str]) -> Result<Self> {
         Self::launch(1, "", nodes).await
     }
@@ -107,7 +108,7 @@ impl Fleet {
         Ok(fleet)
     }
 
-    /// Starts no process.
+    /// Prepares a fleet without starting any process.
     pub(crate) async fn prepare(options: ClusterOptions) -> Result<Self> {
         let cluster = Cluster::prepare(&options)?;
         let sources = cluster.dir().join("source");
@@ -119,7 +120,7 @@ impl Fleet {
         })
     }
 
-    /// Returns once the cluster has the current cluster version, or the one that is held.
+    /// Starts the masters, and waits until the cluster has the latest cluster version, or the one at which it is held.
     pub(crate) async fn start_masters(&mut self) -> Result<()> {
         for master in &mut self.cluster.masters {
             master.start()?;
@@ -240,7 +241,8 @@ impl Fleet {
         .await
     }
 
-    /// From `models get`: why the node has the copy, and the kinds of holds that keep it from eviction.
+    /// Returns what `models get` says about the node's copy: why the node has it, and the kinds of holds that keep it
+    /// from eviction.
     pub(crate) async fn explain(&self, name: &str, node: usize) -> Result<(String, Vec<String>)> {
         let model = self.json(&format!("models get {name}")).await?;
         let mut copies = model["copies"].as_array().into_iter().flatten();

@@ -1,4 +1,4 @@
-//! `mooncakectl follow`, beside mock engines and commands.
+//! `mooncakectl follow`, run with mock engines and with commands.
 
 mod budget;
 mod defaults;
@@ -16,7 +16,7 @@ use serde_json::json;
 use std::{fs, path::Path, time::Duration};
 
 const BYTES: usize = 1 << 20;
-/// The limit under which `follow` asks for no turn, and repeats a failed load by itself.
+/// With this limit, `follow` requests no turn (permission to reload), and retries a failed load by itself.
 const UNLIMITED: &str = "--max-reloading=100%";
 
 impl Fleet {
@@ -38,7 +38,7 @@ impl Fleet {
         self.next_version(BYTES, &format!("{UNLIMITED} {flags}")).await
     }
 
-    /// One health check ends a turn, unless the flags say otherwise.
+    /// Starts `follow`. Unless the flags set `--min-healthy`, an engine's turn ends after one successful health check.
     fn follow(&self, name: &str, flags: &[&str]) -> Result<Process> {
         let has = |prefix: &str| flags.iter().any(|flag| flag.starts_with(prefix));
         let has_turns = ["--exec", "--sglang", "--vllm"].into_iter().any(has);
@@ -51,10 +51,10 @@ impl Fleet {
         self.background(name, &[&["follow", "chat", &node], flags].concat())
     }
 
-    /// `kind` is `sglang` or `vllm`.
+    /// Starts `follow` for the engine at `url`. `kind` is `sglang` or `vllm`.
     fn follow_server(&self, kind: &str, url: &str, flags: &[&str]) -> Result<Process> {
         let key = self.cluster.dir().join("key");
-        // An earlier `follow` may be reading it.
+        // Do not rewrite the key file, because an earlier `follow` may be reading it.
         if !key.exists() {
             fs::write(&key, engine::KEY)?;
         }
@@ -209,7 +209,7 @@ async fn a_command_gets_values_as_text_and_without_one_each_version_is_printed()
 }
 
 #[tokio::test]
-async fn the_loaded_version_outlives_its_place_in_the_pin_and_a_kill_of_follow() -> Result<()> {
+async fn loaded_version_is_kept_after_it_leaves_the_pin_and_follow_is_killed() -> Result<()> {
     let fleet = Fleet::start(&[&format!("{ACCEPTS} --max-store-size=3500KiB --evict")]).await?;
     let loaded = fleet.first_version("--keep=1").await?;
     let (_engine, url) = engine::start(&loaded).await?;
@@ -327,7 +327,7 @@ async fn sglang_is_out_of_service_only_while_its_weights_are_unknown() -> Result
     let fleet = Fleet::start(&[ACCEPTS]).await?;
     let v1 = fleet.first_version("").await?;
     let (engine, url) = engine::start(&v1).await?;
-    // As a failed reload leaves it.
+    // Put the engine in the state that a failed reload leaves.
     engine.lock().label = Some("mooncake-loading".into());
     engine.lock().is_paused = true;
     let adapter = fleet.follow_server("sglang", &url, &["--lora=style"])?;
@@ -342,7 +342,7 @@ async fn sglang_is_out_of_service_only_while_its_weights_are_unknown() -> Result
     let mut follow = fleet.follow_server("sglang", &url, &[])?;
     until(&engine, "it loads", |engine| !engine.loads.is_empty()).await?;
     follow.kill();
-    // The load ends without its caller.
+    // The engine finishes the load although the `follow` that requested it is gone.
     engine.lock().restart(&v1);
     engine.lock().is_paused = true;
     follow.start()?;
@@ -376,7 +376,7 @@ async fn a_sleeping_vllm_is_left_alone() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_command_is_told_when_its_restart_undoes_an_update() -> Result<()> {
+async fn exec_command_is_told_when_its_restart_undoes_a_failed_update() -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS]).await?;
     let v1 = fleet.first_version("").await?;
     let script =
@@ -391,7 +391,7 @@ async fn a_command_is_told_when_its_restart_undoes_an_update() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_load_that_has_timed_out_is_not_overtaken_by_the_return_to_the_previous_version() -> Result<()> {
+async fn return_to_the_previous_version_waits_for_a_load_that_has_timed_out() -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS]).await?;
     let v1 = fleet.first_version("").await?;
     let (engine, url) = engine::start(&v1).await?;

@@ -7,7 +7,7 @@ use std::fs;
 const COMMIT: &str = "82748cf0123456789abcdef0123456789abcdef0";
 
 #[tokio::test]
-async fn health_backups_and_returning_a_node_need_no_manual() -> Result<()> {
+async fn guessed_commands_for_health_backups_and_nodes_work_or_name_the_right_one() -> Result<()> {
     let fleet = Fleet::start(&["", ""]).await?;
     assert!(fleet.ctl("status").await?.1.contains("quorum"));
     fleet.fails("cluster", 0, "leader").await?;
@@ -96,7 +96,7 @@ async fn every_name_of_a_version_works_in_commands_that_read() -> Result<()> {
 }
 
 #[tokio::test]
-async fn an_old_version_is_deleted_by_following_the_errors() -> Result<()> {
+async fn error_messages_lead_to_the_commands_that_delete_an_old_version() -> Result<()> {
     let fleet = Fleet::start(&[""]).await?;
     fleet
         .pin("create --all --keep=3", &format!("m@{COMMIT}"), &[0])
@@ -119,7 +119,7 @@ async fn an_old_version_is_deleted_by_following_the_errors() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_held_update_is_named_for_a_canary_and_survives_previews_and_apply() -> Result<()> {
+async fn held_update_can_be_a_canarys_source_and_survives_previews_and_apply() -> Result<()> {
     let fleet = Fleet::start(&[""]).await?;
     fleet.pin("create --all", "m@v1", &[0]).await?;
     let v2 = fleet.version("m@v2")?;

@@ -1,4 +1,4 @@
-//! What hosts do to a node: closed directories, empty disks, and mounts without access times.
+//! Nodes on awkward hosts: unlistable directories, wiped disks, and mounts without access times.
 
 use crate::fleet::Fleet;
 use anyhow::Result;
@@ -36,7 +36,7 @@ async fn nodes_and_masters_start_below_a_directory_that_they_may_not_list() -> R
 }
 
 #[tokio::test]
-async fn labels_outlive_an_empty_disk_from_cluster_version_22() -> Result<()> {
+async fn labels_survive_a_wiped_disk_since_cluster_version_22() -> Result<()> {
     for (flags, labels) in [
         ("", json!({"pool": "gpu", "rack": "new"})),
         ("--max-cluster-version=21", json!({"rack": "new"})),
@@ -64,7 +64,7 @@ async fn a_model_that_was_asked_for_is_evicted_last() -> Result<()> {
         .iter()
         .enumerate()
     {
-        // Afterwards the node has listed the idle model, which can change its access time.
+        // Make the node list the idle model first, because that can change the model's access time.
         fleet.ok(&format!("wait idle{round} --node-url={node}")).await?;
         let last_use = || fs::metadata(fleet.copy(1, &used))?.accessed();
         let before = last_use()?;

@@ -1,4 +1,4 @@
-//! Wrong requests: problem documents with the right status, and nothing at error level in the log.
+//! Invalid requests get problem documents with the right status, and cause no log line at error level.
 
 use anyhow::{Context, Result, bail};
 use mooncake_testbed::{Cluster, ClusterOptions};
@@ -7,11 +7,11 @@ use serde_json::{Value, json};
 
 const JOBS: &str = "/api/v1/model-distribution/jobs";
 
-/// Method, path, content type, body, and the status and code that answer it.
+/// An invalid request's method, path, content type and body, and the expected status and error code.
 type Mistake = (Method, String, &'static str, Vec<u8>, u16, &'static str);
 
 #[tokio::test]
-async fn a_callers_mistakes_are_answered_and_not_logged_as_errors() -> Result<()> {
+async fn invalid_requests_get_problem_documents_and_are_not_logged_as_errors() -> Result<()> {
     let cluster = Cluster::start(ClusterOptions {
         clients: 1,
         ..ClusterOptions::calm()
@@ -195,7 +195,7 @@ async fn a_callers_mistakes_are_answered_and_not_logged_as_errors() -> Result<()
 }
 
 #[tokio::test]
-async fn unknown_nodes_and_other_faults_come_together() -> Result<()> {
+async fn unknown_nodes_and_other_validation_errors_are_reported_together() -> Result<()> {
     let mut cluster = Cluster::start(ClusterOptions {
         clients: 1,
         ..ClusterOptions::calm()
@@ -224,13 +224,13 @@ async fn unknown_nodes_and_other_faults_come_together() -> Result<()> {
 }
 
 #[tokio::test]
-async fn the_probes_answer_as_monitoring_expects() -> Result<()> {
+async fn probes_respond_as_monitoring_expects() -> Result<()> {
     let mut cluster = Cluster::start(ClusterOptions {
         clients: 0,
         ..ClusterOptions::calm()
     })
     .await?;
-    // A pass during which the leader changed says nothing.
+    // Repeat the probes if the leader changed meanwhile, because their results then prove nothing.
     for _ in 0..10 {
         let before = term(&cluster).await?;
         let leader = cluster.leader().await?;
@@ -243,7 +243,7 @@ async fn the_probes_answer_as_monitoring_expects() -> Result<()> {
     bail!("the leader changed in each of ten passes")
 }
 
-/// The term in which the cluster answers.
+/// Returns the cluster's current Raft term.
 async fn term(cluster: &Cluster) -> Result<String> {
     let answer = cluster
         .http
@@ -253,7 +253,7 @@ async fn term(cluster: &Cluster) -> Result<String> {
     Ok(answer.headers()["x-mooncake-term"].to_str()?.to_owned())
 }
 
-/// What the probes of the masters answer otherwise than they should while this one leads.
+/// Returns the probes whose responses are wrong, given that `leader` leads.
 async fn wrong_probes(cluster: &Cluster, leader: usize) -> Result<Vec<String>> {
     let mut wrong = Vec::new();
     for master in 0..3 {
@@ -284,7 +284,7 @@ async fn wrong_probes(cluster: &Cluster, leader: usize) -> Result<Vec<String>> {
 }
 
 #[tokio::test]
-async fn a_long_poll_returns_with_the_change() -> Result<()> {
+async fn long_poll_returns_when_the_job_changes() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let model = mooncake_testbed::Model::create(dir.path(), "poll", &[("a.bin", 1 << 20)])?;
     let allow = vec![dir.path().display().to_string()];
@@ -314,7 +314,7 @@ async fn a_long_poll_returns_with_the_change() -> Result<()> {
         snapshot = next;
     }
     assert_eq!(seen.last().map(String::as_str), Some("completed"), "{seen:?}");
-    // The seed is not a target: its placement is reported all the same.
+    // The seed is not a target, but its placement is still reported.
     assert_eq!(
         cluster.placement(&snapshot, 0)["requested"],
         false,

@@ -92,7 +92,7 @@ async fn expect_status(cluster: &Cluster, url: &str, token: &str, expected: u16)
     .await
 }
 
-/// One master, and one node that may read `source`.
+/// Starts one master, and one node that may read `source`.
 async fn start(source: &Path, flags: &[&str]) -> Result<(Cluster, String)> {
     let allow_sources = vec![source.display().to_string()];
     let mut cluster = Cluster::start(ClusterOptions {
@@ -170,7 +170,7 @@ async fn transformers_loads_from_the_endpoint_and_the_cache() -> Result<()> {
     )
     .await?;
 
-    // As in a container that mounts the root elsewhere.
+    // Move the store, as a container does that mounts it at another path.
     cluster.clients[0].kill();
     let moved = cluster.dir().join("moved");
     fs::rename(&cluster.roots[0], &moved)?;
@@ -199,7 +199,7 @@ async fn transformers_loads_from_the_endpoint_and_the_cache() -> Result<()> {
 }
 
 #[tokio::test]
-async fn ranges_bad_requests_and_edited_files() -> Result<()> {
+async fn hub_endpoint_handles_ranges_bad_requests_and_edited_files() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let model = Model::create(dir.path(), "m", &[("w", 600_000), ("empty", 0)])?;
     let (mut cluster, hub) = start(dir.path(), &[]).await?;
@@ -268,7 +268,7 @@ async fn ranges_bad_requests_and_edited_files() -> Result<()> {
 }
 
 #[tokio::test]
-async fn links_and_main_follow_the_pin_and_go_with_the_model() -> Result<()> {
+async fn links_and_main_follow_the_pin_and_are_removed_with_the_model() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let models =
         ["r1", "r2"].map(|revision| Model::create(&dir.path().join(revision), "m", &[("w", 1000)]).unwrap());
@@ -343,7 +343,7 @@ async fn links_and_main_follow_the_pin_and_go_with_the_model() -> Result<()> {
 }
 
 #[tokio::test]
-async fn tokens_protect_both_ports_also_without_masters() -> Result<()> {
+async fn tokens_protect_both_node_ports_even_without_masters() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let model = Model::create(dir.path(), "m", &[("w", 1000)])?;
     let (mut cluster, hub) = start(dir.path(), &["--hub-pull-through"]).await?;

@@ -23,8 +23,8 @@ use std::{
 const MIB: u64 = 1 << 20;
 const WEIGHTS: &str = "weights.bin";
 
-/// Reads of model files fail while `FAULTS/stale` exists, and share 1 MB/s while `FAULTS/slow` does. Those of the disk
-/// itself hang while `FAULTS/hang` does.
+/// C source of a preloaded library that injects read faults. Reads of model files fail while `FAULTS/stale` exists, and
+/// share 1 MB/s while `FAULTS/slow` exists. Reads from the disk itself hang while `FAULTS/hang` exists.
 const FAULTY_READS: &str = r#"
 #define _GNU_SOURCE
 #include <errno.h>
@@ -41,7 +41,7 @@ ssize_t pread64(int fd, void *to, size_t size, off_t at) {
 }
 "#;
 
-/// Restarts node 0 with [`FAULTY_READS`], and returns its `FAULTS`.
+/// Restarts node 0 with [`FAULTY_READS`], and returns its `FAULTS` directory.
 async fn with_faulty_reads(fleet: &mut Fleet, flags: &str) -> Result<PathBuf> {
     let dir = fleet.cluster.dir().to_owned();
     let (library, define) = (
@@ -100,7 +100,7 @@ async fn metric(fleet: &Fleet, node: usize, name: &str) -> Result<u64> {
         .await
 }
 
-/// Changes the byte on the disk where `file` has `offset`, behind the filesystem's back.
+/// Changes the byte at `offset` of `file` directly in the disk image, so that the file system does not notice.
 fn rot_sector(image: &Path, file: &Path, offset: usize) -> Result<()> {
     let sector = &fs::read(file)?[offset..][..512];
     let image_file = File::options().read(true).write(true).open(image)?;
@@ -109,7 +109,7 @@ fn rot_sector(image: &Path, file: &Path, offset: usize) -> Result<()> {
 }
 
 #[tokio::test]
-async fn both_ports_cut_a_rotten_file_short_and_have_it_repaired() -> Result<()> {
+async fn both_ports_abort_the_response_for_a_corrupt_file_and_trigger_its_repair() -> Result<()> {
     let (mut fleet, hub) = (Fleet::start(&["", ""]).await?, loopback());
     let version = Version::create(&fleet.sources, "m@r1", &[(WEIGHTS, 3 * MIB)])?;
     let (base, nodes) = (
@@ -139,7 +139,7 @@ async fn both_ports_cut_a_rotten_file_short_and_have_it_repaired() -> Result<()>
         })
         .await?;
     }
-    // After a good read, and while a response is under way.
+    // Corrupt the file after a successful read, while a response is being sent.
     let response = fleet.cluster.http.get(&file).send().await?;
     flip(&path, 3 * MIB - 1)?;
     assert!(response.bytes().await.map_or(true, |bytes| bytes == truth));
@@ -246,7 +246,8 @@ async fn a_slow_reread_delays_neither_other_models_nor_the_hub_port_nor_a_size_c
     fleet.wait_copy(0, &version).await
 }
 
-/// As with a terabyte and the default limits, each pass over the bytes takes longer than any timeout that covers it.
+/// Imitates a terabyte model under the default limits: each pass over its bytes takes longer than any timeout that
+/// applies to it.
 #[tokio::test]
 async fn a_download_a_resume_a_check_and_a_repair_outlast_their_timeouts() -> Result<()> {
     let mut fleet = Fleet::launch(1, "--no-progress-s=4", &["", ""]).await?;
@@ -299,7 +300,7 @@ async fn unchanged_files_are_cloned_and_rot_in_a_shared_extent_is_repaired_in_ev
     let free_bytes =
         || anyhow::Ok(rustix::fs::statvfs(disk.path()).map(|stat| stat.f_bfree * stat.f_frsize)?);
     let before = free_bytes()?;
-    // After the restart, the origin is no longer trusted without a reread.
+    // After the restart, the node rereads the original file before it trusts it for cloning.
     for revision in [2, 3] {
         let folder = fleet.sources.join(format!("m-{revision}"));
         fs::create_dir(&folder)?;
@@ -323,7 +324,7 @@ async fn unchanged_files_are_cloned_and_rot_in_a_shared_extent_is_repaired_in_ev
     disk.power_cycle()?;
     assert!(!versions.iter().any(|version| fleet.has(0, version)));
     fleet.join(0, "").await?;
-    // A clone of rot is not published, and shows that its origin is damaged.
+    // A clone of corrupt data is not published, and reveals that the original file is damaged.
     let folder = fleet.sources.join("m-4");
     fs::create_dir(&folder)?;
     fs::hard_link(versions[0].folder.join(WEIGHTS), folder.join(WEIGHTS))?;
@@ -349,7 +350,7 @@ async fn unchanged_blocks_of_a_changed_file_are_cloned_unless_they_have_rotted()
             fs::read(first.folder.join(WEIGHTS))?,
         );
         bytes[9 << 20] ^= revision;
-        // It also grows beyond its predecessor.
+        // The new file is also longer than the previous version's.
         bytes.resize(bytes.len() + usize::from(revision) * 300_000, revision);
         fs::create_dir(&folder)?;
         fs::write(folder.join(WEIGHTS), bytes)?;
@@ -411,13 +412,13 @@ async fn a_pin_switches_after_a_copy_turned_its_link_into_a_directory() -> Resul
 }
 
 #[tokio::test]
-async fn an_edit_shows_where_times_are_whole_seconds() -> Result<()> {
+async fn edit_is_detected_on_a_file_system_with_whole_second_timestamps() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let disk = Disk::create_with_coarse_times(dir.path(), "disk", 32 * MIB)?;
     let mut fleet = start([Some(disk.path()), None]).await?;
     let version = distribute(&fleet, "m@1", &[(WEIGHTS, MIB)]).await?;
     fleet.stop(0).await?;
-    // An edit in the second of the commit.
+    // Edit the file within the same second as the commit.
     let file = File::options()
         .write(true)
         .open(fleet.copy(0, &version).join(WEIGHTS))?;
@@ -478,7 +479,7 @@ async fn a_deletion_leaves_only_what_another_user_added() -> Result<()> {
         "{left:?}"
     );
 
-    // The same in quarantine does not keep eviction from freeing space.
+    // Another user's files in quarantine do not keep eviction from freeing space either.
     let quarantine = fleet.cluster.roots[0].join(".mooncake/quarantine/left");
     fs::create_dir(&quarantine)?;
     fs::write(quarantine.join("model.pyc"), "")?;
@@ -493,7 +494,7 @@ async fn a_deletion_leaves_only_what_another_user_added() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_remembered_digest_does_not_outlive_a_write_through_a_mapping() -> Result<()> {
+async fn cached_digest_is_not_reused_after_a_write_through_a_memory_mapping() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (disk, cache) = (
         Disk::create(dir.path(), "disk", 32 * MIB)?,
@@ -511,7 +512,8 @@ async fn a_remembered_digest_does_not_outlive_a_write_through_a_mapping() -> Res
         );
         command("env", &Vec::from_iter(arguments.split(' ')), "")
     };
-    // SAFETY: a new mapping of a file that is long enough, and only its first byte is used.
+    // SAFETY: `file` is open and not empty, and the kernel chooses the address, so the mapping overlaps no other
+    // memory.
     let page = unsafe {
         libc::mmap(
             std::ptr::null_mut(),
@@ -523,7 +525,7 @@ async fn a_remembered_digest_does_not_outlive_a_write_through_a_mapping() -> Res
         )
     };
     assert_ne!(page, libc::MAP_FAILED);
-    // SAFETY: the page is mapped until the end of the test.
+    // SAFETY: `page` is a writable mapping that stays valid until the `munmap` below, and no reference points into it.
     let write = |byte: u8| unsafe { page.cast::<u8>().write_volatile(byte) };
     write(1);
     eventually("the digest is remembered", async || {
@@ -535,7 +537,7 @@ async fn a_remembered_digest_does_not_outlive_a_write_through_a_mapping() -> Res
         manifest()?,
         mooncake_proto::digest::Digest::sha256(&fs::read(&path)?),
     );
-    // SAFETY: nothing uses the page any more.
+    // SAFETY: `page` is the mapping of this length from above, and `write` is not called again.
     unsafe { libc::munmap(page, 1) };
     assert!(found.contains(&expected.to_string()), "{found}");
     Ok(())

@@ -82,7 +82,7 @@ async fn bad_labels_change_nothing() -> Result<()> {
 }
 
 #[tokio::test]
-async fn only_its_owner_updates_a_pin() -> Result<()> {
+async fn only_the_owner_of_a_pin_can_update_it() -> Result<()> {
     let mut fleet = Fleet::start(&[""]).await?;
     let version = fleet.version("m@r1")?;
     let source = format!("file://{}", version.folder.display());
@@ -113,7 +113,7 @@ async fn only_its_owner_updates_a_pin() -> Result<()> {
     assert_status(send(&fleet, "POST", "pins/chat/rollback", rollback).await?, 409);
     assert_status(send(&fleet, "POST", "pins", request("gitops")).await?, 200);
 
-    // An operator can still free the name of an owner that has gone.
+    // An operator can still delete a pin whose owner is gone, which frees the name.
     fleet.ok("pin delete chat").await?;
     fleet.pin("create --all", "m@r2", &[0]).await?;
     assert_status(send(&fleet, "POST", "pins", request("gitops")).await?, 409);

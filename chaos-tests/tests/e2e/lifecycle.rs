@@ -131,7 +131,8 @@ impl Bed {
         self.cluster.wait_node_up(node).await
     }
 
-    /// Damage that only reading reveals: a running client would notice the file's change time.
+    /// Damages the node's copy in a way that only reading reveals. The client is stopped first, because a running one
+    /// would notice the file's change time.
     async fn rot(&mut self, node: usize) -> Result<()> {
         self.stop_client(node).await?;
         flip(&self.folder(node).join("weights.bin"), 3 * MIB)?;

@@ -1,4 +1,4 @@
-//! A node takes and gives no more bandwidth than a person allows it, and fetches no more models at once.
+//! A node stays within its configured upload rate, download rate and number of concurrent transfers.
 
 use crate::{
     JOB,
@@ -12,15 +12,16 @@ use std::time::{Duration, Instant};
 
 const SIZE: u64 = 24 << 20;
 const RATE: u64 = 8 << 20;
-/// What may pass at once after a pause: the largest block.
+/// The bytes that a rate limit lets through in one burst after a pause. This is the largest block size.
 const BURST: u64 = 4 << 20;
 
-/// How long a job takes, at least, of which every byte passes the limit once. Without the limit it takes a tenth of it.
+/// The minimum duration of a job whose bytes each pass the rate limit once. Without the limit, it takes a tenth of
+/// that.
 fn least() -> Duration {
     Duration::from_secs_f64((SIZE - BURST) as f64 / RATE as f64)
 }
 
-/// From the request to the end of a job that brings the model to a seed and two more nodes.
+/// Measures a job that stages the model on a seed and two more nodes, with the rate limit `flag` set on each.
 async fn takes(flag: &str) -> Result<Duration> {
     let options = ClusterOptions {
         client_args: vec![format!("{flag}={RATE}")],
@@ -43,18 +44,20 @@ async fn a_seed_sends_no_faster_than_its_upload_limit() -> Result<()> {
 }
 
 #[tokio::test]
-async fn nobody_takes_faster_than_its_download_limit() -> Result<()> {
+async fn no_node_receives_faster_than_its_download_limit() -> Result<()> {
     let took = takes("--download-limit").await?;
     assert!(took >= least(), "{took:?}");
     Ok(())
 }
 
-/// What each of the three models below has; under the limit it takes a second to fetch.
+/// The size of each of the three models below. Under the rate limit, one takes a second to fetch.
 const MODEL_SIZE: u64 = 12 << 20;
 
-/// Looks at these jobs of one target each until all have ended, and never sees two of them under way on their node;
-/// gives their last snapshots. A job that is under way both times it is looked at was so in between: what a node has of a
-/// model only grows.
+/// Polls these single-target jobs until all have ended, and fails if the node ever runs two of them concurrently.
+/// Returns their final statuses.
+///
+/// Each round reads every job twice. A job that is running both times was also running in between, because a node's
+/// progress never decreases.
 async fn one_at_a_time(cluster: &mut Cluster, jobs: &[&str], node: usize) -> Result<Vec<Value>> {
     let until = Instant::now() + JOB;
     let id = cluster.nodes[node].clone();
@@ -90,7 +93,7 @@ async fn one_at_a_time(cluster: &mut Cluster, jobs: &[&str], node: usize) -> Res
     }
 }
 
-/// When a job's placement on the node reached this state. As text: they compare as the times do.
+/// Returns when the job's placement on the node reached this state. The timestamps sort chronologically as text.
 fn reached(cluster: &Cluster, snapshot: &Value, node: usize, state: &str) -> Result<String> {
     let at = &cluster.placement(snapshot, node)["transitions"][state];
     Ok(at
@@ -115,7 +118,7 @@ async fn a_node_fetches_one_model_at_a_time_and_the_highest_priority_first() -> 
         ..ClusterOptions::calm()
     })
     .await?;
-    // The masters find out by themselves that all of them know priorities.
+    // Wait until the masters have raised the cluster version to one that supports priorities.
     eventually("the cluster's version", async || {
         let status = cluster.get("/api/v1/cluster").await?;
         Ok((status["cluster_version"].as_u64() >= Some(2)).then_some(()))
@@ -135,7 +138,7 @@ async fn a_node_fetches_one_model_at_a_time_and_the_highest_priority_first() -> 
         jobs.iter().enumerate().map(body).collect()
     };
 
-    // From the source to the seed. The first one has begun before the others are there.
+    // First test downloads from the source. The first job starts before the others are created.
     let jobs = ["to-seed-0", "to-seed-1", "to-seed-2"];
     source.hold_at(1 << 20);
     for (m, body) in bodies(&cluster, &jobs, 0)?.iter().enumerate() {
@@ -159,7 +162,7 @@ async fn a_node_fetches_one_model_at_a_time_and_the_highest_priority_first() -> 
     let began = |m: usize| reached(&cluster, &ended[m], 0, "acquiring");
     assert!(began(0)? < began(2)? && began(2)? < began(1)?, "{ended:#?}");
 
-    // From the seed to a node that is away while the jobs are created: it finds all of them when it comes back.
+    // Then test replication to a node that is down while the jobs are created, so it gets all of them when it returns.
     let jobs = ["to-node-0", "to-node-1", "to-node-2"];
     cluster.clients[1].kill();
     cluster.wait_node_status(1, "suspected").await?;

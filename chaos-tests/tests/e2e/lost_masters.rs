@@ -33,7 +33,7 @@ async fn a_node_follows_the_membership_across_its_restart() -> Result<()> {
     fleet.cluster.masters[0].kill();
     fleet.pin("update", "m@2", &[0]).await?;
 
-    // Its flags still say to create a cluster of one.
+    // The wiped master's flags still tell it to create a cluster of one.
     fs::remove_dir_all(&fleet.cluster.data_dirs[0])?;
     fleet.cluster.masters[0].start()?;
     assert_eq!(fleet.cluster.masters[0].wait_exit(JOB).await?.code(), Some(3));
@@ -75,7 +75,7 @@ async fn a_follower_whose_disk_was_rolled_back_stops_and_is_named() -> Result<()
     }
     fleet.stage("after@1", &[0]).await?;
 
-    // With the right disk it is a member like any other.
+    // With its current disk back, the follower rejoins normally.
     fs::remove_dir_all(&data)?;
     fs::rename(&current, &data)?;
     fleet.cluster.masters[follower].start()?;
@@ -90,7 +90,7 @@ async fn links_outlive_all_masters_and_repair_and_deletion_work_afterwards() -> 
     let mut fleet = Fleet::launch(1, crate::fleet::SHORT_GRACE, &["", "", ""]).await?;
     let all = [0, 1, 2];
     let pinned = fleet.pin("create --all", "m@1", &all).await?;
-    // By a plain bootstrap, then twice by the runbook, which also raises the recovery epoch.
+    // Rebuild the cluster by a plain bootstrap, then twice by the runbook, which also raises the recovery epoch.
     for round in 0..3 {
         let old = fleet.stage(&format!("old@{round}"), &all).await?;
         fleet.cluster.masters[0].kill();
@@ -168,7 +168,7 @@ async fn a_version_with_an_inherited_link_is_deleted_only_after_the_link() -> Re
 }
 
 #[tokio::test]
-async fn a_blocked_log_loses_counted_lines_and_does_not_delay_the_exit() -> Result<()> {
+async fn blocked_log_output_drops_and_counts_lines_and_does_not_delay_the_exit() -> Result<()> {
     let mut fleet = Fleet::start(&[]).await?;
     let master = &mut fleet.cluster.masters[0];
     master.kill();
@@ -230,7 +230,7 @@ async fn a_leader_replaces_its_damaged_snapshot_for_a_follower_that_needs_it() -
 }
 
 #[tokio::test]
-async fn a_master_without_its_log_exits_and_starts_when_that_is_back() -> Result<()> {
+async fn master_exits_without_its_raft_log_and_starts_once_the_log_is_back() -> Result<()> {
     let mut fleet = Fleet::start(&[]).await?;
     let data = fleet.cluster.data_dirs[0].clone();
     let mut logs = Vec::new();
@@ -262,7 +262,7 @@ async fn unrelated_cluster_at_a_former_address_keeps_running_and_gets_a_node_onl
         Ok(fleet.cluster.ctl(&[0, 1], &["cluster", "remove", &old]).await?.0 == 0)
     })
     .await?;
-    // The policy with this pin also has the new membership.
+    // The policy that brings this pin to the node also brings it the new membership.
     let version = fleet.version("m@1")?;
     let pin = format!("pin create chat {version} --all --watch");
     let (code, _, error) = fleet

@@ -20,7 +20,7 @@ fn ids(list: &Value) -> String {
 }
 
 #[tokio::test]
-async fn a_rack_leaves_service_without_handing_a_copy_to_itself() -> Result<()> {
+async fn draining_a_rack_moves_no_copy_to_a_node_of_the_same_rack() -> Result<()> {
     for masters in ["", "--max-cluster-version=22"] {
         let mut fleet = Fleet::launch(1, masters, &RACKS).await?;
         let versions = [

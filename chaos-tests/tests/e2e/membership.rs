@@ -95,7 +95,7 @@ async fn a_new_disk_under_an_old_id_inherits_nothing() -> Result<()> {
     let pinned = fleet.pin("create --all", "m@v1", &[0, 1]).await?;
     fleet.stage("other@r1", &[0, 1]).await?;
     fleet.ok("nodes drain n1:1 --wait").await?;
-    // The same disk stays drained.
+    // A node that returns with the same disk stays drained.
     fleet.stop(1).await?;
     fleet.join(1, "").await?;
     assert_eq!(fleet.cluster.get("/api/v1/nodes/n1:1").await?["draining"], true);

@@ -8,7 +8,7 @@ use serde_json::json;
 const BUDGET_BYTES: u64 = 128 << 20;
 
 #[tokio::test]
-async fn a_model_of_ten_times_the_budget_stays_within_it() -> Result<()> {
+async fn node_stays_within_its_memory_budget_for_a_model_ten_times_as_large() -> Result<()> {
     let dir = tempfile::tempdir()?;
     std::fs::File::create(dir.path().join("sparse.bin"))?.set_len(10 * BUDGET_BYTES)?;
     let source = HttpSource::start(dir.path()).await?;
@@ -40,7 +40,7 @@ async fn a_model_of_ten_times_the_budget_stays_within_it() -> Result<()> {
     Ok(())
 }
 
-/// Without the pages of files, such as the program itself.
+/// Returns the process's resident memory in MiB, without file-backed pages such as the program itself.
 fn anonymous_mib(process: &Process) -> Result<u64> {
     Ok(proc_number(process.pid().expect("it runs"), "status", "RssAnon:")? >> 10)
 }
@@ -62,7 +62,7 @@ async fn object_ids_stay_on_a_nodes_disk_and_are_not_doubled_by_a_snapshot() -> 
         ..ClusterOptions::calm()
     })
     .await?;
-    // They do not count up, so that no pattern describes them.
+    // The ids are not consecutive, so they cannot be stored as a pattern.
     let id = |version, chunk: u64| format!("{version}/{:x>1$}", chunk * 7, ID_BYTES as usize - 2);
     let node = cluster.nodes[0].clone();
     let request = |job: &str, version: u64, ids: u64| {
@@ -81,7 +81,7 @@ async fn object_ids_stay_on_a_nodes_disk_and_are_not_doubled_by_a_snapshot() -> 
             .complete(&request(&format!("v{version}"), version, IDS), JOB)
             .await?;
     }
-    // The log must lose the manifests, so that a start reads them only from the snapshot.
+    // Write enough entries to purge the manifests from the log, so that a restart reads them only from the snapshot.
     for small in 0..40 {
         cluster
             .complete(&request(&format!("small-{small}"), 9, 1), JOB)

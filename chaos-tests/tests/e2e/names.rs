@@ -152,7 +152,7 @@ impl Hubs {
 }
 
 #[tokio::test]
-async fn only_a_request_for_a_name_moves_it() -> Result<()> {
+async fn name_moves_only_when_a_request_asks_for_that_name() -> Result<()> {
     let hubs = Hubs::start(1, &["", ""]).await?;
     let (fleet, old) = (&hubs.fleet, hubs.push("main", MODEL));
     fleet.ok("distribute hf://Org/m --to=n0:1 --watch").await?;
@@ -217,7 +217,7 @@ async fn a_failed_distribution_moves_no_name_and_a_node_keeps_its_names_without_
 }
 
 #[tokio::test]
-async fn a_name_that_only_a_failed_job_asked_for_moves_with_its_retry_but_not_with_another_tag() -> Result<()>
+async fn name_of_a_failed_job_moves_with_its_retry_but_not_with_another_tag() -> Result<()>
 {
     let hubs = Hubs::start(1, &["--max-store-size=5MiB"]).await?;
     let (fleet, old) = (&hubs.fleet, hubs.push("main", MODEL));
@@ -252,7 +252,7 @@ async fn a_name_that_only_a_failed_job_asked_for_moves_with_its_retry_but_not_wi
 }
 
 #[tokio::test]
-async fn a_rename_joins_two_repositories_and_the_reuse_of_the_name_parts_them() -> Result<()> {
+async fn rename_merges_two_repositories_and_reusing_the_old_name_separates_them() -> Result<()> {
     let hubs = Hubs::start(1, &[""]).await?;
     let (fleet, first) = (&hubs.fleet, hubs.push("main", MODEL));
     let other_is = async |commit: &str| {
@@ -486,7 +486,7 @@ async fn duplicate_formats_and_dropped_filters_give_warnings() -> Result<()> {
 }
 
 #[tokio::test]
-async fn idle_connections_make_way_for_a_new_one() -> Result<()> {
+async fn idle_connections_are_closed_to_admit_a_new_one() -> Result<()> {
     let hubs = Hubs::start(1, &[""]).await?;
     mooncake_runtime::process::raise_open_files();
     let mut idle = Vec::new();
@@ -494,7 +494,7 @@ async fn idle_connections_make_way_for_a_new_one() -> Result<()> {
         idle.push(tokio::net::TcpStream::connect(&hubs.urls[0]["http://".len()..]).await?);
     }
     assert_eq!(hubs.get(0, "api/whoami-v2").await?.status(), 200);
-    // It did not wait for the timeout, which would have closed these too.
+    // The newest idle connections are still open. So the node did not just wait for the idle timeout to close them all.
     assert!(
         idle[900..]
             .iter()

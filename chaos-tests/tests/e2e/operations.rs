@@ -17,9 +17,9 @@ use std::time::{Duration, SystemTime};
 
 mod restores;
 
-/// For a process to end by itself, and for masters to agree; a pass takes a second or two.
+/// The timeout for a process to exit by itself, and for masters to agree. Either normally takes a second or two.
 const PATIENCE: Duration = Duration::from_secs(90);
-/// The exit code for "starting again changes nothing, a person has to act".
+/// The exit code which means that a restart will not help, and an operator has to act.
 const NEEDS_A_PERSON: i32 = 3;
 
 /// Runs mooncakectl with `--json`, which must succeed.
@@ -29,7 +29,7 @@ async fn ctl(cluster: &Cluster, endpoints: &[usize], args: &[&str]) -> Result<Va
     serde_json::from_str(&out).with_context(|| format!("mooncakectl {args:?}: {out}"))
 }
 
-/// Runs mooncakectl, which must be refused with these words.
+/// Runs mooncakectl, which must exit with code 2 and print each of the texts in `says`.
 async fn refused(cluster: &Cluster, endpoints: &[usize], args: &[&str], says: &[&str]) -> Result<()> {
     let (code, out, err) = cluster.ctl(endpoints, args).await?;
     ensure!(code == 2, "mooncakectl {args:?} ends with {code}: {out}{err}");
@@ -75,7 +75,7 @@ async fn silent(cluster: &Cluster, leader: usize, master: usize, for_ms: u64) ->
     .await
 }
 
-/// Waits until the process at this RPC port answers as a master that is not started for anything yet.
+/// Waits until a newly started master, which has not joined the cluster yet, responds to `/livez`.
 async fn listens(cluster: &Cluster, master: usize) -> Result<()> {
     let url = format!("{}/livez", cluster.endpoints[master]);
     eventually("the new master listens", async || {
@@ -84,7 +84,7 @@ async fn listens(cluster: &Cluster, master: usize) -> Result<()> {
     .await
 }
 
-/// Creates a job without a source of its own: it only has to be in the log.
+/// Creates a job only to have it in the log, and does not wait for it.
 async fn put_job(bed: &mut Bed, id: &str) -> Result<()> {
     let body = bed.request(id, 0, &[0])?;
     let (status, answer) = bed.cluster.post_job(&body).await?;
@@ -99,7 +99,8 @@ fn one_client() -> ClusterOptions {
     }
 }
 
-/// What is in the log of a job's placements: nodes that were restarted do not know any more how their copy came.
+/// Returns only the fields of a job's placements that the log records. A restarted node no longer reports how it got
+/// its copy.
 fn recorded_placements(job: &Value) -> Value {
     let mut placements = job["placements"].clone();
     for placement in placements.as_array_mut().into_iter().flatten() {
@@ -109,16 +110,16 @@ fn recorded_placements(job: &Value) -> Value {
 }
 
 #[tokio::test]
-async fn members_come_and_go() -> Result<()> {
+async fn members_can_be_added_removed_and_replaced() -> Result<()> {
     let mut bed = Bed::start_with("members", &[("a.bin", 1 << 20)], None, one_client()).await?;
     put_job(&mut bed, "before").await?;
     let leader = bed.cluster.leader().await?;
     let followers: Vec<usize> = (0..3).filter(|i| *i != leader).collect();
     let (lost, other) = (followers[0], followers[1]);
-    // Any master takes any command.
+    // Any master accepts any command.
     let all = [other, leader];
 
-    // A new one: learner, then voter; each step may be repeated.
+    // Add a new master, first as a learner and then as a voter. Each step is idempotent.
     let four = bed.cluster.add_master()?;
     bed.cluster.masters[four].start()?;
     listens(&bed.cluster, four).await?;
@@ -149,11 +150,11 @@ async fn members_come_and_go() -> Result<()> {
     );
     let again = ctl(&bed.cluster, &all, &["cluster", "promote", "4"]).await?;
     assert_eq!(again["changed"], false, "{again:#}");
-    // It has what was there before it.
+    // The new master has the job that was created before it joined.
     let job = ctl(&bed.cluster, &[four], &["jobs", "get", "before"]).await?;
     assert_eq!(job["job_id"], "before");
 
-    // A lost one goes; it comes back, is told, says so, ends, and does not start again.
+    // Remove a dead master. When it restarts, it learns of its removal, logs that and exits. It refuses to start again.
     bed.cluster.masters[lost].kill();
     let lost_id = (lost + 1).to_string();
     let removed = ctl(&bed.cluster, &all, &["cluster", "remove", &lost_id]).await?;
@@ -176,13 +177,13 @@ async fn members_come_and_go() -> Result<()> {
     let status = ctl(&bed.cluster, &all, &["cluster", "status"]).await?;
     assert_eq!(status["term"].as_u64(), term, "it disturbed nobody: {status:#}");
 
-    // With one of three voters dead, none of the others may go.
+    // With one of three voters dead, neither of the others may be removed.
     bed.cluster.masters[other].kill();
     let says = ["(409)", "writes would stop", "has not responded for"];
     silent(&bed.cluster, leader, other, 4000).await?;
     refused(&bed.cluster, &[leader], &["cluster", "remove", "4"], &says).await?;
 
-    // Wiped, it is refused under its id; another one takes its place, at its own address, in one command.
+    // A wiped master is refused under its old id. One command replaces it with a new master at the same address.
     std::fs::remove_dir_all(&bed.cluster.data_dirs[other])?;
     bed.cluster.masters[other].start_with(&["--bootstrap=false".into()])?;
     let ended = bed.cluster.masters[other].wait_exit(PATIENCE).await?;
@@ -225,7 +226,7 @@ async fn members_come_and_go() -> Result<()> {
         "{replaced:#}"
     );
 
-    // The leader itself, by one on another machine: leadership goes first.
+    // Replace the leader itself with a master on another machine. Leadership is transferred first.
     let five = bed.cluster.add_master()?;
     bed.cluster.masters[five].start()?;
     listens(&bed.cluster, five).await?;
@@ -248,7 +249,7 @@ async fn members_come_and_go() -> Result<()> {
     let ended = bed.cluster.masters[leader].wait_exit(PATIENCE).await?;
     assert_eq!(ended.code(), Some(NEEDS_A_PERSON));
 
-    // None of the first masters is left, and nothing is lost: the node found the new ones.
+    // None of the original masters is left. No state is lost, and the node has found the new masters.
     let body = bed.request("after", 0, &[0])?;
     let (status, answer) = bed.cluster.post_job_to(four, &body).await?;
     assert_eq!(status, 201, "{answer:#}");
@@ -260,7 +261,7 @@ async fn members_come_and_go() -> Result<()> {
 }
 
 #[tokio::test]
-async fn leadership_goes_where_it_is_sent() -> Result<()> {
+async fn leadership_transfer_makes_the_requested_master_the_leader() -> Result<()> {
     let options = ClusterOptions {
         clients: 0,
         ..ClusterOptions::calm()
@@ -268,7 +269,7 @@ async fn leadership_goes_where_it_is_sent() -> Result<()> {
     let mut cluster = Cluster::start(options).await?;
     let leader = cluster.leader().await?;
     let next = (leader + 1) % 3;
-    // Through the very master that gives it away, and through one that is neither.
+    // Request a transfer through the leader itself, and then through a master that is neither leader nor successor.
     for (through, to) in [(leader, next), ((leader + 2) % 3, leader)] {
         let to_id = (to + 1).to_string();
         let moved = ctl(&cluster, &[through], &["cluster", "transfer", &to_id]).await?;
@@ -281,7 +282,7 @@ async fn leadership_goes_where_it_is_sent() -> Result<()> {
             "{again:#}"
         );
     }
-    // To anybody: somebody else leads, and it moved once.
+    // Without a named successor, another master takes over in a single election.
     let term = ctl(&cluster, &[leader], &["cluster", "status"]).await?["term"].as_u64();
     ctl(&cluster, &[next], &["cluster", "transfer"]).await?;
     assert_ne!(cluster.leader().await?, leader);
@@ -295,7 +296,7 @@ async fn leadership_goes_where_it_is_sent() -> Result<()> {
     )
     .await?;
 
-    // Not to one that cannot take it: writes would wait for an election.
+    // A transfer to a dead master is refused, because writes would have to wait for an election.
     let leader = cluster.leader().await?;
     let gone = (leader + 1) % 3;
     cluster.masters[gone].kill();
@@ -328,12 +329,12 @@ async fn one_master_holds_the_cluster_version_until_it_restarts_without_the_flag
         })
         .await
     };
-    // The version rises in one step and never falls, so reaching this one shows the hold.
+    // The cluster version rises in one step and never falls, so stopping at `HELD` proves that the hold works.
     for leader in ["1", "3"] {
         ctl(&cluster, &[0], &["cluster", "transfer", leader]).await?;
         until(&cluster, HELD, &holds).await?;
     }
-    // It fails, because there are no nodes.
+    // Ignore the exit code: `doctor` fails here because there are no nodes.
     let (_, report, _) = cluster.ctl(&[0], &["doctor", "--json"]).await?;
     assert!(report.contains("version_held"), "{report}");
 
@@ -387,7 +388,7 @@ async fn the_cluster_version_rises_when_all_support_it_and_keeps_old_programs_ou
         let status = ctl(cluster, &[0, 1], &["cluster", "status"]).await?;
         anyhow::Ok(status["cluster_version"].as_u64())
     };
-    // A new build leads: it would raise the version if it could.
+    // Make a master with the new build lead, because it would raise the version if it could.
     let leader = cluster.leader().await?;
     if leader == 2 {
         ctl(&cluster, &[0], &["cluster", "transfer", "1"]).await?;
@@ -404,7 +405,7 @@ async fn the_cluster_version_rises_when_all_support_it_and_keeps_old_programs_ou
         Ok((version(&cluster).await? == Some(NOW.into())).then_some(()))
     })
     .await?;
-    // Several looks of its upkeep go by.
+    // Let the leader's periodic check of the cluster version run several times.
     tokio::time::sleep(Duration::from_secs(4)).await;
     assert_eq!(
         version(&cluster).await?,
@@ -412,7 +413,7 @@ async fn the_cluster_version_rises_when_all_support_it_and_keeps_old_programs_ou
         "one master does not support the next one"
     );
 
-    // The last one is upgraded.
+    // Upgrade the last master.
     cluster.masters[2].terminate(PATIENCE).await?;
     cluster.masters[2].set_program(new);
     cluster.masters[2].start()?;
@@ -422,7 +423,7 @@ async fn the_cluster_version_rises_when_all_support_it_and_keeps_old_programs_ou
     })
     .await?;
 
-    // And cannot be set back: neither from a snapshot nor from the log.
+    // The master cannot be downgraded again, whether it reads the cluster version from a snapshot or from the log.
     cluster.masters[2].terminate(PATIENCE).await?;
     cluster.masters[2].set_program(old.clone());
     cluster.masters[2].start()?;
@@ -438,7 +439,7 @@ async fn the_cluster_version_rises_when_all_support_it_and_keeps_old_programs_ou
         log.contains(&format!("this cluster is at version {}", NOW + 1)) && !log.contains("panicked"),
         "{log}"
     );
-    // Nor does a new, old program get in.
+    // A new master that runs the old program cannot join either.
     let four = cluster.add_master()?;
     cluster.masters[four].set_program(old);
     cluster.masters[four].start()?;

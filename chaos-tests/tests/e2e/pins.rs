@@ -160,7 +160,7 @@ async fn an_update_passes_a_dead_node_and_a_rollback_moves_no_bytes() -> Result<
         .await?;
     fleet.linked(&[0, 1], Some("v2")).await?;
     fleet.linked(&[2], Some("v1")).await?;
-    // It returns with an empty disk, and gets the rollback version too.
+    // The node returns with an empty disk, and also gets the previous version, which a rollback needs.
     fs::remove_dir_all(&fleet.0.cluster.roots[2])?;
     fleet.0.cluster.clients[2].start()?;
     fleet.until("/previous/0/staged_nodes", 3).await?;
@@ -218,7 +218,7 @@ async fn a_full_node_evicts_nothing_pinned_and_holds_back_the_switch() -> Result
 }
 
 #[tokio::test]
-async fn a_count_replaces_a_node_that_stays_down() -> Result<()> {
+async fn pin_with_a_count_replaces_a_node_that_stays_down() -> Result<()> {
     let mut fleet = Fleet::start(&[crate::fleet::SHORT_GRACE]).await?;
     let create = format!(
         "pin create p file://{} --revision v1 --count 2 --watch",
@@ -285,7 +285,7 @@ async fn invalid_files_and_requests_name_their_cause() -> Result<()> {
             .ctl(&format!("apply -f {}", file.display()), 2, says)
             .await?;
     }
-    // Only the master refused the last one, so the other pin was applied.
+    // Only the master, not `mooncakectl`, refused the last file, so the file's other pin was applied.
     let pin = fleet.until("/current/model_ref/revision", "1.10").await?;
 
     fleet.ctl("pin list --json", 0, r#""revision": "1.10""#).await?;

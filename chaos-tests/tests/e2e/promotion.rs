@@ -115,7 +115,7 @@ async fn a_restart_of_the_pool_does_not_deploy_a_failed_update() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_staged_version_goes_to_the_fleet_by_name_without_its_source() -> Result<()> {
+async fn staged_version_can_be_distributed_by_name_without_its_source() -> Result<()> {
     let fleet = Fleet::start(&["", "", "", ""]).await?;
     let (v1, v2) = (fleet.stage("m@v1", &[0]).await?, fleet.version("m@v2")?);
     fleet

@@ -17,7 +17,7 @@ use serde_json::Value;
 use std::{fs, path::PathBuf};
 
 pub(crate) const ACCEPTS: &str = "--allow-source=push://";
-/// Such a node takes several seconds for [`BYTES`].
+/// Flags of a node that takes several seconds to receive [`BYTES`].
 const SLOW: &str = "--allow-source=push:// --download-limit=2MiB";
 const BYTES: u64 = 16 << 20;
 
@@ -30,7 +30,7 @@ impl Fleet {
         Ok(dir.display().to_string())
     }
 
-    /// Of bytes that do not compress.
+    /// Writes a model of incompressible bytes.
     fn noise(&self, name: &str) -> Result<Model> {
         Model::create(
             &self.cluster.dir().join("trainer").join(name),
@@ -48,7 +48,8 @@ impl Fleet {
         Ok(process)
     }
 
-    /// Starts a push to all nodes, and returns it and its seed once that has recorded a quarter of the model.
+    /// Starts a push to all nodes, and waits until its seed has journaled a quarter of the model. Returns the process
+    /// and the seed.
     async fn push_partly(&self, model: &Model) -> Result<(Process, usize)> {
         let push = self.background("push", &["push", &model.folder.to_string_lossy(), "--all"])?;
         let seed = eventually("a node has a part", async || {
@@ -118,7 +119,7 @@ async fn a_pin_gets_compressed_weights_then_deltas_and_no_unchanged_file() -> Re
 }
 
 #[tokio::test]
-async fn a_base_that_the_node_lacks_or_has_damaged_costs_only_bytes() -> Result<()> {
+async fn push_succeeds_if_the_node_lacks_the_delta_base_or_has_a_damaged_one() -> Result<()> {
     let (fleet, first) = (Fleet::start(&[ACCEPTS]).await?, Weights::synthetic(4 << 20));
     let second = first.clone().step(0.01, 1);
     let (v1, v2) = (fleet.checkpoint("v1", &first)?, fleet.checkpoint("v2", &second)?);
@@ -134,7 +135,7 @@ async fn a_base_that_the_node_lacks_or_has_damaged_costs_only_bytes() -> Result<
 }
 
 #[tokio::test]
-async fn success_means_two_copies_and_a_lost_one_is_replaced() -> Result<()> {
+async fn successful_push_has_two_copies_and_a_lost_one_is_replaced() -> Result<()> {
     let mut fleet = Fleet::start(&[ACCEPTS, "", ""]).await?;
     let model = fleet.noise("m")?;
     let pushed = fleet
@@ -154,7 +155,7 @@ async fn success_means_two_copies_and_a_lost_one_is_replaced() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_push_without_room_for_a_second_copy_fails() -> Result<()> {
+async fn push_fails_without_space_for_a_second_copy() -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS, crate::fleet::FITS_ONE]).await?;
     let push = format!("push {} --to=n0:1", fleet.noise("m")?.folder.display());
     fleet.fails(&push, 1, "only one node has").await
@@ -213,7 +214,7 @@ async fn another_node_takes_over_from_a_seed_that_stays_dead() -> Result<()> {
 async fn a_file_that_changes_fails_the_push_even_if_its_time_does_not() -> Result<()> {
     for keeps_time in [false, true] {
         let fleet = Fleet::start(&["--allow-source=push:// --download-limit=16MiB"]).await?;
-        // Larger than what is in flight.
+        // The model is larger than the data that an upload has in flight.
         let model = Model::create(
             &fleet.cluster.dir().join("trainer/m"),
             "m",
@@ -301,7 +302,7 @@ async fn the_upload_trusts_a_node_at_any_address_but_no_other_member() -> Result
 }
 
 #[tokio::test]
-async fn what_cannot_work_is_refused_before_a_byte_is_sent() -> Result<()> {
+async fn impossible_push_is_refused_before_any_upload() -> Result<()> {
     let mut fleet = Fleet::start(&[""]).await?;
     let dir = fleet.checkpoint("m", &Weights::synthetic(1 << 20))?;
     fleet
@@ -345,7 +346,7 @@ async fn what_cannot_work_is_refused_before_a_byte_is_sent() -> Result<()> {
 }
 
 #[tokio::test]
-async fn pushes_go_on_in_stores_that_hold_four_versions() -> Result<()> {
+async fn repeated_pushes_succeed_in_stores_that_fit_only_four_versions() -> Result<()> {
     let flags = format!("{ACCEPTS} --max-store-size=4400KiB --evict");
     let (fleet, mut weights) = (
         Fleet::start(&[flags.as_str(); 2]).await?,
@@ -455,7 +456,7 @@ async fn only_a_rollback_or_a_later_version_supersedes_a_push() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_push_sends_the_final_model_alone_to_a_node_that_it_reaches() -> Result<()> {
+async fn push_sends_only_the_final_model_and_picks_a_reachable_node() -> Result<()> {
     let hidden = format!(
         "{ACCEPTS} --label=pool=a --push-url=http://{}",
         mooncake_testbed::cluster::loopback()
@@ -490,7 +491,7 @@ async fn a_push_sends_the_final_model_alone_to_a_node_that_it_reaches() -> Resul
 }
 
 #[tokio::test]
-async fn a_body_limit_of_a_proxy_is_named() -> Result<()> {
+async fn push_error_names_the_body_limit_of_a_proxy() -> Result<()> {
     let refuse = async |_: axum::body::Bytes| axum::http::StatusCode::PAYLOAD_TOO_LARGE;
     let (url, _proxy) = crate::sources::serve(axum::Router::new().fallback(refuse)).await?;
     let fleet = Fleet::start(&[&format!("{ACCEPTS} --push-url={url}")]).await?;
@@ -499,7 +500,7 @@ async fn a_body_limit_of_a_proxy_is_named() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_mistake_in_saving_is_refused_only_if_it_is_new() -> Result<()> {
+async fn push_refuses_a_badly_saved_checkpoint_only_if_the_defect_is_new() -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS]).await?;
     let [whole, first, second] = ["whole", "first", "second"]
         .map(|name| fleet.checkpoint(name, &Weights::synthetic(1 << 20)).unwrap());

@@ -119,7 +119,7 @@ async fn initial_cluster_restores_the_quorum_after_all_masters_move() -> Result<
         master.start_with(&[format!("--initial-cluster={members}")])?;
     }
     cluster.wait_masters_ready().await?;
-    // Through a follower, which has to find the leader's new HTTP address.
+    // Send the commands through a follower, which has to find the leader's new HTTP address.
     let follower = (cluster.leader().await? + 1) % 3;
     for [id, rpc, http] in &addresses {
         let (code, _, err) = cluster

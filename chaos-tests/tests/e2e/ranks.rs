@@ -114,7 +114,7 @@ async fn stalled_source_of_a_higher_rank_blocks_nothing() -> Result<()> {
 }
 
 #[tokio::test]
-async fn blocked_download_holds_no_slot_and_takes_it_back() -> Result<()> {
+async fn blocked_download_releases_its_slot_and_regains_it_when_unblocked() -> Result<()> {
     let mut fleet = Fleet::start(&["--max-transfers=1 --download-limit=2MiB/s"]).await?;
     let high = version(&fleet, "high")?;
     let low = Version::create(&fleet.sources, "low@r1", &[("w.dat", 4 * SIZE)])?;
@@ -146,7 +146,7 @@ async fn blocked_download_holds_no_slot_and_takes_it_back() -> Result<()> {
 }
 
 #[tokio::test]
-async fn ninth_download_names_the_limit_that_holds_it_and_a_higher_priority_passes() -> Result<()> {
+async fn ninth_download_names_the_limit_that_queues_it_and_higher_priority_overtakes() -> Result<()> {
     let mut fleet = Fleet::start(&["--max-transfers=4"]).await?;
     let small = |name: &str| Version::create(&fleet.sources, &format!("{name}@r1"), &[("w.dat", 1 << 10)]);
     let (ninth, urgent) = (small("ninth")?, small("urgent")?);
@@ -189,7 +189,7 @@ async fn download_without_ranges_keeps_its_slot() -> Result<()> {
 }
 
 #[tokio::test]
-async fn count_accounts_for_queued_transfers() -> Result<()> {
+async fn node_choice_for_a_count_accounts_for_queued_transfers() -> Result<()> {
     let node = "--max-transfers=1 --max-store-size=100MiB";
     let fleet = Fleet::start(&[node, node]).await?;
     fleet.source.hold_at(0);

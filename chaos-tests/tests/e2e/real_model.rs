@@ -1,4 +1,4 @@
-//! A real model, from a folder and from an HTTP server, staged, repaired, loaded and deleted.
+//! A real model, from a directory and from an HTTP server, staged, repaired, loaded and deleted.
 
 use crate::{
     JOB,

@@ -39,7 +39,7 @@ impl Fleet {
 }
 
 #[tokio::test]
-async fn use_is_listed_across_a_failover_and_a_restart_and_never_logged() -> Result<()> {
+async fn model_use_survives_failover_and_restart_without_raft_log_entries() -> Result<()> {
     let mut fleet = Fleet::launch(3, "", &["", ""]).await?;
     let versions = fleet.nightly(3, &[0, 1]).await?;
     eventually("unused versions", async || {
@@ -98,7 +98,7 @@ async fn a_prune_spares_what_is_open_locked_or_rolled_back_to() -> Result<()> {
             [!(3..5).contains(&at); 2]
         );
     }
-    // The name is free for other content.
+    // The pruned version's name can be reused for other content.
     versions[3].remove_source()?;
     let other = Version::create(&fleet.sources, "m@r4", &[("other.bin", 9)])?;
     eventually("the name", async || {
@@ -148,7 +148,7 @@ async fn a_node_that_was_down_keeps_only_a_copy_that_was_used_meanwhile() -> Res
             .all(|version| !fleet.copy(0, version).exists())
     );
     let engine = fleet.open(1, &versions[0])?;
-    // The first node's refusal does not take the decision from the second.
+    // After the first node refuses the deletion, the second node still decides for its own copy.
     for node in [1, 2] {
         fs::read(fleet.copy(node, &versions[1]).join("weights.bin"))?;
         fleet.join(node, "").await?;
@@ -161,7 +161,7 @@ async fn a_node_that_was_down_keeps_only_a_copy_that_was_used_meanwhile() -> Res
         Ok(fleet.revisions("models").await? == "r1r2r4")
     })
     .await?;
-    // They have kept their age.
+    // The spared versions have kept their age, so the next prune deletes them.
     drop(engine);
     fleet.ok("models prune m --keep=1 --yes").await?;
     assert_eq!(fleet.revisions("models").await?, "r4");
@@ -222,7 +222,7 @@ async fn subsets_of_a_directory_are_one_version() -> Result<()> {
 }
 
 #[tokio::test]
-async fn under_a_hold_a_prune_spares_use_and_leaves_a_stopped_node_alone() -> Result<()> {
+async fn prune_at_a_held_cluster_version_spares_used_copies_and_stopped_nodes() -> Result<()> {
     let mut fleet = Fleet::launch(1, "--max-cluster-version=22", &["", ""]).await?;
     let versions = fleet.nightly(4, &[0, 1]).await?;
     fleet.ok("distribute m@r2 --all --watch").await?;

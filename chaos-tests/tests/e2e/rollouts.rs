@@ -58,7 +58,7 @@ async fn missing_shards_and_lfs_pointers_need_allow_incomplete() -> Result<()> {
             }
             let update = format!("pin update chat {scheme}{version} --watch");
             fleet.ok(&format!("{update} --allow-incomplete")).await?;
-            // The flag is not needed again for a version that the pin has.
+            // `--allow-incomplete` is not needed again for a version that the pin already has.
             let pin = fleet.ok(&update).await?;
             assert!(pin.contains("unchanged") && pin.contains(&name), "{pin}");
         }
@@ -75,7 +75,7 @@ async fn a_node_that_joins_during_an_update_does_not_delay_the_switch() -> Resul
     fleet
         .ok(&format!("pin update chat {} --seed=n0:1", fleet.over_http(&v2)))
         .await?;
-    // It will never have either version.
+    // This node is too small for either version.
     fleet.join(2, "--max-store-size=256KiB").await?;
     fleet.until("pins/chat", "/nodes", 3).await?;
     fleet.source.release();

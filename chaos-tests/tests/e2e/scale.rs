@@ -1,4 +1,4 @@
-//! Many jobs, and the largest manifest.
+//! Scale tests: many concurrent jobs, and the largest manifest.
 
 use crate::JOB;
 use anyhow::{Context, Result, ensure};
@@ -7,8 +7,9 @@ use mooncake_testbed::{Cluster, ClusterOptions, Model};
 use serde_json::{Value, json};
 
 const PEAK_LIMIT_BYTES: u64 = 400 << 20;
-/// For the 400 jobs after the first round, whose records stay: a quarter of what leaking one block each would take. A
-/// peak also varies by several MiB with the machine's load, so a smaller margin would measure that.
+/// The allowed memory growth over the 400 jobs after the first round, whose records are kept. It is a quarter of what
+/// leaking one block per job would take. Peak memory varies by several MiB with the machine's load, so a smaller limit
+/// would fail at random.
 const GROWTH_LIMIT_BYTES: u64 = 400 * (64 << 10);
 
 fn peaks(cluster: &Cluster) -> Result<Vec<u64>> {
@@ -74,7 +75,7 @@ async fn two_hundred_jobs_at_once_three_rounds() -> Result<()> {
     Ok(())
 }
 
-/// A request of one file in `chunks` chunks, with counting ids in the body. The job's id is the revision, too.
+/// Builds a request for one file of `chunks` chunks with consecutive ids. The job's id is also the revision.
 fn chunky(job_id: &str, chunks: u64, node: &str) -> Value {
     let ids: Vec<String> = (0..chunks).map(|n| format!("big/r1/chunk-{n:07}")).collect();
     let names = json!({"model_id": "big", "revision": job_id, "format": "bin", "provider": "test"});
@@ -92,7 +93,7 @@ fn chunky(job_id: &str, chunks: u64, node: &str) -> Value {
 }
 
 #[tokio::test]
-async fn a_manifest_of_a_million_chunks() -> Result<()> {
+async fn manifest_of_a_million_chunks_is_accepted_and_stored_compactly() -> Result<()> {
     let mut cluster = Cluster::start(ClusterOptions {
         clients: 1,
         ..ClusterOptions::calm()

@@ -63,7 +63,7 @@ impl Teams {
         Ok(teams)
     }
 
-    /// An operate token of the team `own`, with more `fields`. Returns when the nodes know it.
+    /// Creates an `operate` token of the team `own`, with additional `fields`, and waits until the nodes know it.
     async fn create_token(&self, name: &str, fields: Value) -> Result<String> {
         let (url, dir) = (&self.fleet.source.url, self.fleet.sources.display());
         let sources = [format!("{url}/{OWN}/"), format!("{dir}/{OWN}")];
@@ -83,7 +83,7 @@ impl Teams {
         Ok(token.into())
     }
 
-    /// Fails if a response to a token other than the admin's names the other team.
+    /// Sends a request. Fails if the response names the other team, unless the token is the admin's.
     async fn send_to(&self, base: &str, token: &str, route: &str, body: &Value) -> Result<(u16, String)> {
         let (method, path) = route.split_once(' ').context("a method")?;
         let request = self
@@ -109,7 +109,7 @@ impl Teams {
         Ok((status, text))
     }
 
-    /// To the last master, which forwards it unless it leads.
+    /// Sends a request to the last master, which forwards it unless it is the leader.
     async fn send(&self, token: &str, route: &str, body: &Value) -> Result<(u16, String)> {
         let master = self.fleet.cluster.endpoints.last().context("a master")?;
         self.send_to(master, token, route, body).await
@@ -173,7 +173,7 @@ impl Teams {
         Ok(json!({"name": name, "settings": settings, "manifest": self.request(id, &[0])?["manifest"]}))
     }
 
-    /// Returns when node 0 has the version, and it is current.
+    /// Creates a pin, and waits until its version is current and on node 0.
     async fn pin(&self, token: &str, name: &str, id: &str) -> Result<()> {
         self.ok(token, "POST /api/v1/pins", &self.pin_request(name, id)?)
             .await?;
@@ -184,7 +184,7 @@ impl Teams {
         .await
     }
 
-    /// Waits for a line of `audit` or `access` that has each of the values at its pointer.
+    /// Waits for a line in the `audit` or `access` log that has each value at its JSON pointer.
     async fn logged(&self, log: &str, fields: &[(&str, &str)]) -> Result<()> {
         let file = self.fleet.cluster.dir().join(format!("{log}.jsonl"));
         eventually(&format!("the {log} log has {fields:?}"), async || {

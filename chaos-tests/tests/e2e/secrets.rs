@@ -1,4 +1,4 @@
-//! Without the cluster's secret, or with another cluster's, nobody gets in, and both ends say why.
+//! A process that lacks the cluster's secret, or has another cluster's, is refused, and both ends log the reason.
 
 use anyhow::{Context, Result};
 use mooncake_testbed::{Cluster, ClusterOptions};
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 const SECRET: &str = "a secret of the cluster under test";
 
-/// A process that is refused says so at once; this is for a machine that does something else.
+/// The timeout for a refusal to be logged. That happens immediately, unless the machine is busy.
 const LOGGED: Duration = Duration::from_secs(120);
 
 #[tokio::test]
@@ -33,7 +33,7 @@ async fn clients_without_the_secret_are_refused_with_a_message() -> Result<()> {
         .wait_log("cluster 'somebody-else'", LOGGED)
         .await?;
 
-    // A master with another secret: refused on the Raft port; the others go on.
+    // A master with another secret is refused on the Raft port, and the others keep serving.
     cluster.masters[2].kill();
     cluster.masters[2].start_with(&["--cluster-secret-file".into(), wrong])?;
     cluster.masters[2]
@@ -45,7 +45,7 @@ async fn clients_without_the_secret_are_refused_with_a_message() -> Result<()> {
 }
 
 #[tokio::test]
-async fn the_data_port_refuses_strangers() -> Result<()> {
+async fn data_port_refuses_callers_without_the_cluster_secret() -> Result<()> {
     use mooncake_proto::hello::{HelloConfig, HelloError, Purpose, Secret, connect};
     let cluster = Cluster::start(ClusterOptions {
         secret: Some(SECRET.into()),

@@ -12,7 +12,7 @@ use std::{
 };
 
 #[tokio::test]
-async fn a_node_outside_the_pool_seeds_when_no_target_has_access() -> Result<()> {
+async fn node_outside_the_pool_seeds_when_no_target_can_read_the_source() -> Result<()> {
     let fleet = Fleet::start(&[&format!("{NO_ACCESS} --label=pool=b"), NO_ACCESS, ""]).await?;
     for (revision, command) in [
         "distribute ",
@@ -33,7 +33,7 @@ async fn a_node_outside_the_pool_seeds_when_no_target_has_access() -> Result<()>
 }
 
 #[tokio::test]
-async fn a_pin_outlives_its_named_seed() -> Result<()> {
+async fn pin_keeps_working_after_its_named_seed_is_gone() -> Result<()> {
     let mut fleet = Fleet::start(&[""]).await?;
     let v1 = fleet.pin("create --all --seed=n0:1", "m@v1", &[0]).await?;
     fleet.destroy(0).await?;
@@ -60,7 +60,7 @@ async fn the_only_copy_is_repaired_through_the_only_node_with_access() -> Result
 }
 
 #[tokio::test]
-async fn nodes_that_the_source_rejects_give_way_to_one_that_it_accepts() -> Result<()> {
+async fn seeds_that_the_source_rejects_are_replaced_by_one_that_it_accepts() -> Result<()> {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
     let proxy = format!("http://{}", listener.local_addr()?);
     let rejected = Arc::new(AtomicBool::new(false));

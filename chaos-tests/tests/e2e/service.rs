@@ -23,7 +23,7 @@ async fn prepare() -> Result<Fleet> {
 }
 
 #[tokio::test]
-async fn programs_notify_without_a_quorum_and_survive_sighup() -> Result<()> {
+async fn programs_notify_the_supervisor_without_a_quorum_and_survive_sighup() -> Result<()> {
     let mut fleet = prepare().await?;
     let path = fleet.cluster.dir().join("notify");
     let (socket, mut message) = (UnixDatagram::bind(&path)?, [0; 256]);
@@ -80,7 +80,7 @@ async fn a_configuration_is_checked_without_starting() -> Result<()> {
 }
 
 #[tokio::test]
-async fn the_gate_closes_as_soon_as_a_master_stops_and_check_keeps_its_exit_code() -> Result<()> {
+async fn min_tolerance_fails_as_soon_as_a_master_stops_while_check_still_succeeds() -> Result<()> {
     const GATE: &str = "cluster status --min-tolerance 1";
     let mut fleet = Fleet::launch(3, "--drain-ms=10000", &[]).await?;
     let leader = fleet.cluster.leader().await?;

@@ -17,8 +17,8 @@ use std::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-/// A second server with the model. The first part of a path is `slow`, `silent`, or the seconds of the `Retry-After` with which
-/// it refuses its first request.
+/// A second server with the model. The first segment of a path selects its behavior: `slow`, `silent`, or a number.
+/// With a number, it refuses the first request with a `Retry-After` of that many seconds.
 struct Mirror {
     url: String,
     requests: Arc<Mutex<Vec<(String, Instant)>>>,
@@ -105,7 +105,7 @@ async fn download_moves_after_a_timeout_or_a_long_pause_and_spends_no_attempt() 
 }
 
 #[tokio::test]
-async fn download_leaves_the_seed_of_a_canceled_job() -> Result<()> {
+async fn download_moves_off_the_seed_of_a_canceled_job() -> Result<()> {
     let (mut bed, mirror) = start("seed").await?;
     mirror.create(&mut bed, "first", "slow", 0).await?;
     bed.cluster.clients[0].freeze()?;
@@ -121,7 +121,7 @@ async fn download_leaves_the_seed_of_a_canceled_job() -> Result<()> {
 }
 
 #[tokio::test]
-async fn short_pause_is_obeyed_although_another_job_waits() -> Result<()> {
+async fn short_retry_after_is_obeyed_although_another_job_waits() -> Result<()> {
     let (mut bed, mirror) = start("short").await?;
     mirror.create(&mut bed, "first", "10/a", 0).await?;
     mirror.create(&mut bed, "second", "10/b", 1).await?;
@@ -132,10 +132,10 @@ async fn short_pause_is_obeyed_although_another_job_waits() -> Result<()> {
 }
 
 #[tokio::test]
-async fn pause_that_ends_an_attempt_is_obeyed_and_holds_up_no_other_source() -> Result<()> {
+async fn retry_after_that_ends_an_attempt_is_obeyed_and_delays_no_other_source() -> Result<()> {
     let (mut bed, mirror) = start("long").await?;
     mirror.create(&mut bed, "first", "3600", 0).await?;
-    // This is the reason once the retry delay has passed.
+    // The waiting reason becomes `source_backoff` once the retry delay has passed.
     let is_paused = |job: &serde_json::Value| {
         job["placements"][0]["failures"] == 1 && job["waiting"][0]["reason"] == "source_backoff"
     };
@@ -148,7 +148,7 @@ async fn pause_that_ends_an_attempt_is_obeyed_and_holds_up_no_other_source() -> 
 }
 
 #[tokio::test]
-async fn node_that_is_down_shows_what_it_had() -> Result<()> {
+async fn node_that_is_down_shows_its_last_reported_progress() -> Result<()> {
     let mut options = ClusterOptions::calm();
     options.master_args.push("--node-grace-s=2".into());
     let mut bed = Bed::start_with("down", &[("w.bin", 8 << 20)], None, options).await?;

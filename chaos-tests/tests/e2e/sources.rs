@@ -134,8 +134,9 @@ fn request(source: &str) -> Value {
     json!({"source": source, "selector": {}})
 }
 
-/// The request with the manifest that an earlier release made of a bucket's directory, under the default revision of that release
-/// unless `model` has one. Each object is given as its name, its size, its version and, from 0.6.0 on, its listed time.
+/// Builds a request with the manifest that an earlier release made for a bucket's directory. It has that release's
+/// default revision, unless `model` has one. Each object is given as its name, size, version and, since 0.6.0, listed
+/// modification time.
 fn earlier_request<const N: usize>(
     nodes: &[String],
     source: &str,
@@ -189,7 +190,7 @@ async fn distribute(cluster: &mut Cluster, body: &Value, expected: &Path) -> Res
     Ok(job)
 }
 
-/// Node 0 cannot list `source`, and the response says `why`.
+/// Checks that node 0 cannot list `source`, and that the response contains `why`.
 async fn refused(cluster: &Cluster, source: &str, why: &str) -> Result<()> {
     let mut body = request(source);
     body["seed_node_id"] = json!(cluster.nodes[0]);
@@ -203,7 +204,7 @@ async fn refused(cluster: &Cluster, source: &str, why: &str) -> Result<()> {
     Ok(())
 }
 
-/// The request is refused or its job fails, and the response says `why`.
+/// Checks that the request is refused or its job fails, and that the response contains `why`.
 async fn fails(cluster: &mut Cluster, body: &Value, why: &str) -> Result<()> {
     let (_, mut response) = cluster.post_job(body).await?;
     if let Some(id) = response["job_id"].as_str().map(str::to_owned) {
@@ -241,7 +242,7 @@ fn noise(size: usize) -> Vec<u8> {
     data
 }
 
-/// Searches every log, data directory and store, and a fresh backup.
+/// Checks that [`SECRET`] is in no log, data directory or store, and not in a fresh backup.
 async fn assert_no_secret(mut cluster: Cluster) -> Result<()> {
     let backup = cluster.dir().join("backup.mcb").display().to_string();
     let (code, _, errors) = cluster

@@ -32,7 +32,7 @@ async fn wait_readiness(fleet: &Fleet, master: usize, says: &str) -> Result<()> 
     .await
 }
 
-/// The sessions that these masters have in all. One that does not respond has none.
+/// Returns the total number of node sessions on these masters. A master that does not respond counts as zero.
 async fn sessions(fleet: &Fleet, masters: &[usize]) -> u64 {
     let mut count = 0;
     for &master in masters {
@@ -45,7 +45,8 @@ async fn sessions(fleet: &Fleet, masters: &[usize]) -> u64 {
     count
 }
 
-/// A master counts a session before the node has stored its epoch, so this also waits for the nodes to say so.
+/// Waits until the master has `count` node sessions. A master counts a session before the node has stored the recovery
+/// epoch, so this also waits for the nodes to confirm that.
 async fn wait_sessions(fleet: &Fleet, master: usize, count: u64) -> Result<()> {
     eventually("the nodes have sessions", async || {
         let sessions = fleet.cluster.master_metric(master, "master_node_sessions").await;
@@ -117,7 +118,7 @@ async fn earlier_masters_do_not_stop_a_recovered_one_and_the_split_is_named() ->
     for master in &mut fleet.cluster.masters[1..] {
         master.start()?;
     }
-    // Also when the endpoints all belong to one side.
+    // `doctor` reports the split even if all of its endpoints belong to one side.
     for endpoints in [&[0, 1, 2][..], &[0], &[1, 2]] {
         eventually("doctor names the split", async || {
             let (code, out, _) = fleet.cluster.ctl(endpoints, &["doctor", "--json"]).await?;
@@ -125,7 +126,7 @@ async fn earlier_masters_do_not_stop_a_recovered_one_and_the_split_is_named() ->
         })
         .await?;
     }
-    // Nor after a restart.
+    // The earlier masters do not stop the recovered one after its restart either.
     fleet.cluster.masters[0].kill();
     fleet.cluster.masters[0].start()?;
     let command = format!("distribute {} --all --watch", fleet.version("recovered@2")?);
@@ -144,7 +145,7 @@ async fn a_wiped_master_that_started_first_stops_and_its_nodes_return() -> Resul
     for _ in 0..2 {
         crate::lost_masters::grow(&mut fleet).await?;
     }
-    // A node returns from a stand-in only through its own settings.
+    // A node finds its way back from the wiped master's new cluster only through its own list of masters.
     replace_first_master(&mut fleet, 0, &[0, 1, 2])?;
     fleet.cluster.masters.iter_mut().for_each(|master| master.kill());
     fs::remove_dir_all(&fleet.cluster.data_dirs[0])?;
@@ -182,7 +183,7 @@ async fn a_recovery_that_no_node_has_joined_gives_way_to_the_former_quorum() -> 
     }
     assert_gives_way(&mut fleet, "serving would split it").await?;
 
-    // The added master knows no former member, so only a node can tell it.
+    // The added master knows no former member, so only a node can tell it about the former quorum.
     replace_first_master(&mut fleet, 0, &[added])?;
     assert_eq!(fleet.cluster.masters[added].wait_exit(JOB).await?.code(), Some(3));
     fleet.cluster.wait_node_up(0).await?;
@@ -190,7 +191,7 @@ async fn a_recovery_that_no_node_has_joined_gives_way_to_the_former_quorum() -> 
 }
 
 #[tokio::test]
-async fn two_epochs_with_nodes_both_go_on_and_say_so() -> Result<()> {
+async fn two_epochs_that_both_have_nodes_keep_serving_and_report_the_split() -> Result<()> {
     let mut fleet = Fleet::launch(3, "", &["", ""]).await?;
     fleet.cluster.clients[1].kill();
     recover_first_master(&mut fleet).await?;
@@ -211,7 +212,7 @@ async fn two_epochs_with_nodes_both_go_on_and_say_so() -> Result<()> {
     assert_eq!(sessions(&fleet, &[1, 2]).await, 1);
     wait_readiness(&fleet, 1, "ok\n").await?;
 
-    // The operator keeps the later one.
+    // The operator keeps the cluster with the later epoch.
     fleet.cluster.masters[1..]
         .iter_mut()
         .for_each(|master| master.kill());
@@ -284,7 +285,7 @@ async fn earlier_masters_without_nodes_are_superseded_and_can_be_chosen_again() 
 }
 
 #[tokio::test]
-async fn backup_from_before_the_identity_gets_its_nodes_back_on_a_removed_master() -> Result<()> {
+async fn backup_without_a_cluster_identity_regains_its_nodes_on_a_removed_master() -> Result<()> {
     let mut fleet = crate::upgrade::unpack("a31f5c9").await?;
     let backup = fleet.cluster.dir().join("backup.mcb");
     fleet.start_masters().await?;
@@ -316,7 +317,7 @@ async fn backup_from_before_the_identity_gets_its_nodes_back_on_a_removed_master
 }
 
 #[tokio::test]
-async fn node_returns_from_a_stand_in_and_a_new_node_takes_the_majority() -> Result<()> {
+async fn node_returns_from_a_wiped_masters_cluster_and_a_new_node_joins_the_majority() -> Result<()> {
     let mut fleet = Fleet::launch(3, "", &[""]).await?;
     fleet.pin("create --all", "m@1", &[0]).await?;
     fleet.cluster.masters.iter_mut().for_each(|master| master.kill());

@@ -150,7 +150,7 @@ async fn an_idle_node_checks_a_bounded_number_of_pinned_files_and_still_finds_da
 }
 
 #[tokio::test]
-async fn a_client_exits_when_its_store_is_replaced_and_the_pinned_model_comes_back() -> Result<()> {
+async fn client_exits_when_its_store_is_replaced_and_then_restores_the_pinned_model() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let root = dir.path().join("store");
     let files = [("weights.bin", 2 * MIB), ("sub/config.json", 100)];
@@ -172,7 +172,7 @@ async fn a_client_exits_when_its_store_is_replaced_and_the_pinned_model_comes_ba
     nodes.supervise().await?;
     nodes.wait_restored().await?;
 
-    // A disk that fails is still the same store.
+    // A failing disk does not count as a replaced store, so the client keeps running.
     disk.lose_power()?;
     tokio::time::sleep(std::time::Duration::from_secs(5)).await;
     assert!(nodes.0.cluster.clients[NODE].is_running());

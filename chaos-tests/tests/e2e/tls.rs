@@ -63,7 +63,7 @@ impl Pki {
         Ok(())
     }
 
-    /// Certificates of the same authority that have expired.
+    /// Issues expired certificates from the same authority.
     async fn expired(&self, cluster: &Cluster) -> Result<Self> {
         let pki = Self(cluster.dir().join("expired"));
         fs::create_dir(&pki.0)?;
@@ -75,7 +75,7 @@ impl Pki {
         Ok(pki)
     }
 
-    /// Certificates of another authority, whose holders trust this one too.
+    /// Issues certificates from another authority, whose holders also trust this one.
     async fn foreign(&self, cluster: &Cluster) -> Result<Self> {
         let pki = Self::init(cluster, "foreign").await?;
         let both = [fs::read(self.file("ca.crt"))?, fs::read(pki.file("ca.crt"))?];
@@ -157,7 +157,7 @@ fn member(id: &str, tls: Option<Tls>) -> HelloConfig {
     }
 }
 
-/// `accepted`, the code of the refusal, or another error's text.
+/// Performs a handshake. Returns `accepted`, the code of the refusal, or the text of another error.
 async fn dial(address: &str, config: &HelloConfig, purpose: Purpose) -> Result<String> {
     Ok(
         match hello::open(TcpStream::connect(address).await?, config, purpose).await {
@@ -214,7 +214,7 @@ async fn a_running_cluster_moves_to_tls_and_completes_a_job_after_every_restart(
             )
             .await?;
             cluster.wait_ready().await?;
-            // New content, or the nodes would copy it from the previous model.
+            // Write new content. Otherwise the nodes would copy it from the previous model.
             let id = format!("{mode}-{step}");
             fs::write(bed.model.folder.join("weights"), id.repeat(300_001))?;
             bed.model.id = id.clone();
@@ -260,7 +260,7 @@ async fn both_ends_of_every_channel_refuse_bad_certificates() -> Result<()> {
     let (expired, foreign) = (pki.expired(&cluster).await?, pki.foreign(&cluster).await?);
     cluster.start_all().await?;
     let other_node = format!("node-{}", cluster.nodes[0].replace(':', "_"));
-    // Claimed id, its certificate, another member's, and one of the other role.
+    // Each tuple has the claimed id, its own certificate, another member's, and a certificate of the other role.
     let master = ("2", "master-2", "master-3", "node");
     let node = (SPARE, SPARE_STEM, other_node.as_str(), "master-2");
     let cases = |(id, own, other, other_role)| {
@@ -445,7 +445,7 @@ async fn the_authority_rotates_without_a_restart_and_bad_files_are_ignored() -> 
 }
 
 #[tokio::test]
-async fn wrong_files_stop_a_process_with_the_remedy() -> Result<()> {
+async fn invalid_tls_files_stop_a_process_with_an_error_that_gives_the_remedy() -> Result<()> {
     let (mut cluster, pki) = prepare(1, 1).await?;
     let other = Pki::init(&cluster, "other").await?;
     let again = pki.certs("init", &cluster, "1d").await.unwrap_err();
@@ -497,7 +497,7 @@ async fn a_renewal_keeps_the_key_and_the_host_names() -> Result<()> {
 }
 
 #[test]
-fn the_expiry_is_that_of_the_whole_chain() -> Result<()> {
+fn reported_expiry_is_the_earliest_in_the_certificate_chain() -> Result<()> {
     const SCRIPT: &str = r#"
         new() { openssl req -x509 -newkey ed25519 -nodes -subj "/CN=$1" -keyout "$1.key" -out "$1.crt" -days "${@:2}"; }
         new retired 1

@@ -147,7 +147,7 @@ impl Fixture {
         .await
     }
 
-    /// An empty `token` sends no header.
+    /// Builds a request to a master. An empty `token` sends no `Authorization` header.
     fn request(&self, master: usize, route: &str, token: &str) -> RequestBuilder {
         let (method, path) = route.split_once(' ').unwrap();
         let url = format!("{}{path}", self.cluster.endpoints[master]);

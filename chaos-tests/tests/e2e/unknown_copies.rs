@@ -125,7 +125,7 @@ async fn a_returning_copy_with_other_content_is_listed_and_kept_until_deleted() 
 }
 
 #[tokio::test]
-async fn old_versions_of_a_pin_make_space_when_a_removed_node_returns_with_them() -> Result<()> {
+async fn old_versions_of_a_pin_are_evictable_when_a_removed_node_returns_with_them() -> Result<()> {
     const FITS_TWO: &str = "--max-store-size=1280KiB --evict";
     let mut fleet = Fleet::start(&[FITS_TWO, FITS_TWO]).await?;
     fleet.pin("create --all --keep=1", "m@v1", &[0, 1]).await?;

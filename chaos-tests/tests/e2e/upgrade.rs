@@ -1,12 +1,12 @@
 //! Data directories, node stores and backups of earlier releases (`scripts/test-upgrade.sh --write-fixture`).
 //!
-//! One master with a snapshot and later log entries; two nodes, each with the model `staged` and half of `partial`.
-//! Release 493085f adds two tokens, one of them revoked, and the pin `chat` with two versions on the first node.
-//! Release 200ef75 adds a scoped token, a label, a failed job and a job from a source.
-//! Release fd15eed adds a quota, and the pin `trained` with two pushed versions, the second of them held.
-//! Release 63c6374 gives that pin steps and a reload limit, and a31f5c9 a good version.
-//! Release 2a01fce adds the model `contradicted`, which was sealed although a file has another checksum than was declared.
-//! Release d58acf2 refuses such a model, and has everything else.
+//! Each fixture has one master with a snapshot and later log entries, and two nodes, each with the model `staged` and
+//! half of `partial`. Release 493085f adds two tokens, one of them revoked, and the pin `chat` with two versions on the
+//! first node. Release 200ef75 adds a scoped token, a label, a failed job and a job from a source. Release fd15eed adds
+//! a quota, and the pin `trained` with two pushed versions, the second of them held. Release 63c6374 gives that pin
+//! steps and a reload limit, and a31f5c9 a good version. Release 2a01fce adds the model `contradicted`, which was
+//! sealed although a file has another checksum than was declared. Release d58acf2 refuses such a model, and has
+//! everything else.
 
 use crate::{
     JOB,
@@ -331,17 +331,17 @@ async fn a_backup_of_2a01fce_restores_with_a_recorded_mismatch() -> Result<()> {
 }
 
 #[tokio::test]
-async fn data_directories_of_d58acf2_open_whole() -> Result<()> {
+async fn data_directories_of_d58acf2_open_with_all_their_state() -> Result<()> {
     check_good_version(&mut unpack("d58acf2").await?).await
 }
 
 #[tokio::test]
-async fn a_backup_of_d58acf2_restores_whole() -> Result<()> {
+async fn a_backup_of_d58acf2_restores_with_all_its_state() -> Result<()> {
     check_good_version(&mut restore("d58acf2").await?).await
 }
 
 #[tokio::test]
-async fn a_hold_below_21_refuses_the_start_only_while_the_data_is_below_21() -> Result<()> {
+async fn holding_cluster_version_below_21_refuses_the_start_only_for_data_below_21() -> Result<()> {
     let hold = ["--max-cluster-version=18".to_owned()];
     let mut fleet = unpack("a31f5c9").await?;
     let before = log::read(&fleet.cluster.data_dirs[0], DEFAULT_CLUSTER_ID, 1).await?;

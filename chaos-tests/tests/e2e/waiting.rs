@@ -1,4 +1,4 @@
-//! Planted causes of waiting, and the reason that each placement gets.
+//! Injects causes of waiting, and checks the reason that each placement reports.
 
 use crate::{
     JOB,
@@ -11,7 +11,7 @@ use mooncake_testing::Deadline;
 use mooncake_testing::eventually;
 use serde_json::Value;
 
-/// Takes 24 s at 2 MiB/s.
+/// Creates a version that takes 24 s to transfer at 2 MiB/s.
 fn large(fleet: &Fleet, name: &str) -> Result<Version> {
     Version::create(&fleet.sources, name, &[("w.bin", 48 << 20)])
 }
@@ -66,7 +66,7 @@ async fn a_seed_that_is_not_needed_waits_for_the_running_download() -> Result<()
 }
 
 #[tokio::test]
-async fn sources_seeds_and_queues() -> Result<()> {
+async fn waiting_reasons_name_sources_seeds_and_queues() -> Result<()> {
     let mut fleet = Fleet::start(&["--max-transfers=1", ""]).await?;
     fleet.source.hold_at(0);
     let [first, second] = ["a@1", "b@1"].map(|name| fleet.version(name));
@@ -101,7 +101,7 @@ async fn sources_seeds_and_queues() -> Result<()> {
         .master_metric(0, "master_raft_last_log_index")
         .await?
         == index;
-    // On a busy machine the deadline, which is an entry, may have passed by now.
+    // On a busy machine, the job's deadline may have passed by now, which writes a log entry.
     assert!(is_unchanged || fleet.cluster.job("next").await?["status"] == "failed");
     assert!(
         metrics.contains("mooncake_waiting_placements{reason=\"seed\"} 1"),
@@ -141,8 +141,8 @@ async fn sources_seeds_and_queues() -> Result<()> {
 }
 
 #[tokio::test]
-async fn limits_and_a_slow_disk() -> Result<()> {
-    // Node 0 is frozen below, and must not count as down before that has shown.
+async fn waiting_reasons_name_rate_limits_and_a_slow_disk() -> Result<()> {
+    // Node 0 is frozen below, and must not count as down before that shows as a waiting reason.
     let nodes = ["--upload-limit=2MiB", "--download-limit=2MiB", ""];
     let mut fleet = Fleet::launch(1, "--node-grace-s=30", &nodes).await?;
     let version = large(&fleet, "m@1")?;
@@ -175,7 +175,7 @@ async fn limits_and_a_slow_disk() -> Result<()> {
 }
 
 #[tokio::test]
-async fn peers_that_refuse_and_the_final_error() -> Result<()> {
+async fn refusing_peers_are_named_in_the_waiting_reason_and_the_final_error() -> Result<()> {
     let mut fleet = Fleet::prepare(ClusterOptions {
         masters: 1,
         clients: 2,
@@ -190,7 +190,7 @@ async fn peers_that_refuse_and_the_final_error() -> Result<()> {
     fleet
         .join(0, &format!("--node-id={id} --advertise-address={closed}"))
         .await?;
-    // With access, it would download the model itself.
+    // With access to the source, this node would download the model itself.
     fleet.join(1, NO_ACCESS).await?;
     let version = fleet.stage("m@1", &[0]).await?;
     start(&fleet, "closed", &format!("{version} --max-attempts=1"), &[1]).await?;
@@ -229,7 +229,7 @@ async fn peers_that_refuse_and_the_final_error() -> Result<()> {
 }
 
 #[tokio::test]
-async fn space_checks_and_nodes_that_are_away() -> Result<()> {
+async fn waiting_reasons_name_space_checks_and_unavailable_nodes() -> Result<()> {
     let mut fleet = Fleet::prepare(ClusterOptions {
         masters: 1,
         clients: 2,

@@ -1,4 +1,4 @@
-//! Masters die in the middle of a transfer; the transfer does not notice.
+//! Masters die in the middle of a transfer, and the transfer continues unaffected.
 
 use crate::bed::Bed;
 use anyhow::Result;
@@ -7,9 +7,9 @@ use mooncake_testing::eventually;
 use serde_json::Value;
 
 #[tokio::test]
-async fn killing_the_leader_costs_no_byte() -> Result<()> {
+async fn killing_the_leader_causes_no_byte_to_be_fetched_again() -> Result<()> {
     let files = [("a.bin", 20 << 20), ("b/c.bin", 12 << 20)];
-    // With the product's own timers.
+    // Use the default Raft timers.
     let options = ClusterOptions::default();
     let mut bed = Bed::start_with("leaderkill", &files, Some(8 << 20), options).await?;
     bed.source.hold_at(16 << 20);
@@ -25,7 +25,7 @@ async fn killing_the_leader_costs_no_byte() -> Result<()> {
 }
 
 #[tokio::test]
-async fn with_all_masters_dead_the_transfer_goes_on_to_its_end() -> Result<()> {
+async fn transfer_finishes_while_all_masters_are_dead() -> Result<()> {
     let mut bed = Bed::start("alldead", &[("a.bin", 24 << 20)], Some(6 << 20)).await?;
     let total = bed.model.total_bytes()?;
     bed.source.hold_at(total / 2);
@@ -35,7 +35,7 @@ async fn with_all_masters_dead_the_transfer_goes_on_to_its_end() -> Result<()> {
     bed.cluster.masters.iter_mut().for_each(|m| m.kill());
     bed.source.release();
 
-    // While they are dead every node comes to hold every verified byte, on its disk.
+    // While the masters are dead, every node receives and verifies all bytes, and writes them to its disk.
     eventually("the transfer goes on to its end", async || {
         let mut held = Vec::new();
         for endpoint in &bed.cluster.client_endpoints {

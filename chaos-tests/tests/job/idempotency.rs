@@ -1,4 +1,4 @@
-//! One request, many times, through every master: one job, one download.
+//! One request that is sent many times, through every master, creates one job and one download.
 
 use crate::bed::Bed;
 use anyhow::Result;
@@ -7,9 +7,9 @@ use mooncake_testbed::cluster::READY_DEADLINE;
 use serde_json::json;
 
 #[tokio::test]
-async fn twenty_at_once_make_one_job_and_one_download() -> Result<()> {
+async fn twenty_concurrent_requests_create_one_job_and_one_download() -> Result<()> {
     let files = [("a.bin", 5 << 20), ("sub/b.bin", 3 << 20), ("e", 0)];
-    // Its timers are slow: an election would turn the one 201 into a 200 for the repeat of a lost answer.
+    // The Raft timers are slow, because an election could lose the only 201 response, whose retry would then get a 200.
     let mut bed = Bed::start("idem", &files, None).await?;
     let body = bed.request("idem-1", 0, &[0, 1])?;
     let cluster = &bed.cluster;
@@ -51,7 +51,7 @@ async fn twenty_at_once_make_one_job_and_one_download() -> Result<()> {
         );
     }
 
-    // A repeat does not depend on the cluster's state: the node may have left.
+    // A retry succeeds whatever the cluster's state is, even if a target node has left.
     cluster.clients[1].terminate(READY_DEADLINE).await?;
     let (status, again) = cluster.post_job_to(0, &body).await?;
     assert_eq!((status, again["status"].as_str()), (200, Some("completed")));

@@ -1,4 +1,4 @@
-//! A control plane can believe a job's status.
+//! A job's status is accurate, so a control plane can rely on it.
 
 use crate::{JOB, bed::Bed};
 use anyhow::Result;
@@ -15,7 +15,7 @@ fn warnings(job: &Value) -> Vec<&str> {
     all.filter_map(|warning| warning["code"].as_str()).collect()
 }
 
-/// A cluster, and a second source that has its model but sends nothing, with that source's directory.
+/// Starts a cluster, and a second source that has the model but sends nothing. Also returns that source's directory.
 async fn start_with_stalled_mirror(name: &str) -> Result<(Bed, HttpSource, TempDir)> {
     let mirror = tempfile::tempdir()?;
     let stalled = HttpSource::start(mirror.path()).await?;

@@ -8,9 +8,9 @@ use std::{fs::File, os::unix::fs::FileExt, path::Path};
 
 const SIZE: u64 = 32 << 20;
 const RATE: u64 = 6 << 20;
-/// What is recorded at least when something happens to a client.
+/// The minimum number of bytes that a client has journaled before a test kills or disturbs it.
 const EARLY: u64 = 12 << 20;
-/// The source goes no further before it has happened: it happens in the middle, however slow this machine is.
+/// The offset at which the source pauses until the fault is injected, so that the fault always hits in mid-transfer.
 const HOLD: u64 = 24 << 20;
 async fn start(id: &str) -> Result<Bed> {
     let mut bed = Bed::start(id, &[("a.bin", SIZE / 2), ("b/c.bin", SIZE / 2)], Some(RATE)).await?;
@@ -19,15 +19,14 @@ async fn start(id: &str) -> Result<Bed> {
     Ok(bed)
 }
 
-/// Client 2 took no more since its start than its journal lacked. (DESIGN §9 allows what was outstanding or not yet
-/// recorded at the kill; the journal says how much that was.)
+/// Asserts that client 2 has fetched no more since its restart than its journal lacked.
 async fn assert_resumed(bed: &Bed, recorded_blocks: usize) -> Result<()> {
     let had = recorded_blocks as u64 * BLOCK_BYTES;
     let fetched = bed
         .cluster
         .client_metric(2, "mooncake_client_fetched_bytes_total")
         .await?;
-    // Second copies, which the end of a transfer asks of several peers.
+    // Near the end of a transfer, a node requests blocks from several peers, so some bytes arrive twice.
     let duplicate = bed
         .cluster
         .client_metric(2, "mooncake_client_duplicate_bytes_total")
@@ -40,7 +39,7 @@ async fn assert_resumed(bed: &Bed, recorded_blocks: usize) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_killed_follower_resumes() -> Result<()> {
+async fn killed_target_resumes_its_transfer() -> Result<()> {
     let mut bed = start("follower-kill").await?;
     let had = bed.wait_journaled(2, EARLY).await?;
     bed.cluster.clients[2].kill();
@@ -70,7 +69,7 @@ async fn a_killed_seed_resumes_from_a_source_with_ranges() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_bit_flipped_while_down_is_found_and_only_that_block_fetched_again() -> Result<()> {
+async fn bit_flipped_while_the_client_is_down_is_found_and_only_that_block_refetched() -> Result<()> {
     let mut bed = start("bitflip").await?;
     let had = eventually("the first block is recorded, and many more", async || {
         let blocks = bed.wait_journaled(2, EARLY).await?;
@@ -105,7 +104,7 @@ async fn lone_seed_returns_to_its_source_for_a_block_that_its_commit_finds_damag
     bed.source.hold_at(HOLD);
     bed.cluster.create(&bed.request("j", 0, &[0])?).await?;
     bed.wait_journaled(0, EARLY).await?;
-    // The second file is held back, so the marker is the first one's.
+    // The source holds back the second file, so a checksum marker can only belong to the first file.
     eventually("the first file's checksum is verified", async || {
         let data = staging_folders(&bed.cluster.roots[0])
             .pop()
@@ -132,13 +131,13 @@ fn flip_first_data_bit(root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A node frozen for less than the grace keeps its work.
+/// A node that is frozen for less than the grace period keeps its work.
 #[tokio::test]
-async fn a_frozen_follower_goes_on() -> Result<()> {
+async fn frozen_target_continues_after_it_thaws() -> Result<()> {
     let mut bed = start("freeze").await?;
     bed.wait_bytes("freeze", 1, EARLY / 3).await?;
     bed.cluster.clients[1].signal(rustix::process::Signal::STOP)?;
-    // Longer than any heartbeat time-out, shorter than the grace: the node is suspected, then back.
+    // The freeze outlasts the heartbeat timeout but not the grace period, so the node is suspected and then up again.
     bed.cluster.wait_node_status(1, "suspected").await?;
     bed.cluster.clients[1].signal(rustix::process::Signal::CONT)?;
     bed.source.release();

@@ -1,4 +1,4 @@
-//! What the cluster has is never downloaded again; a failed job does not burn the model's name.
+//! What the cluster has is never downloaded again, and a failed job leaves the model's name available.
 
 use crate::{JOB, bed::Bed};
 use anyhow::{Context, Result};
@@ -14,7 +14,7 @@ async fn a_second_job_downloads_nothing() -> Result<()> {
     bed.cluster.complete(&first, JOB).await?;
     bed.assert_served_once()?;
 
-    // One more target; and another seed that does not have it yet.
+    // Add a target, and name another seed that does not have the model yet.
     let more = bed.request("more", 2, &[0, 1, 2])?;
     bed.cluster.complete(&more, JOB).await?;
     let done = bed.finish("more").await?;
@@ -39,7 +39,7 @@ async fn a_second_job_downloads_nothing() -> Result<()> {
 }
 
 #[tokio::test]
-async fn two_jobs_at_once_with_different_seeds_download_once() -> Result<()> {
+async fn two_concurrent_jobs_with_different_seeds_download_once() -> Result<()> {
     let mut bed = Bed::start("two-seeds", &FILES, Some(4 << 20)).await?;
     let a = bed.request("a", 0, &[0, 2])?;
     let b = bed.request("b", 1, &[1, 2])?;

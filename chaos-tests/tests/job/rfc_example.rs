@@ -6,7 +6,8 @@ use mooncake_testbed::{Cluster, ClusterOptions, model::sha256_file};
 use serde_json::Value;
 use std::path::Path;
 
-/// The example's directory. It is replaced, because another user or checkout may be running this test.
+/// The directory that the example names. The test substitutes its own, because another user or checkout may be running
+/// this test too.
 const FOLDER: &str = "/tmp/mooncake-dist-test";
 
 #[tokio::test]
@@ -36,7 +37,7 @@ async fn the_rfc_example_completes() -> Result<()> {
         assert_eq!(p["staged_bytes"], 1_048_576, "{done:#}");
         assert_eq!(p["checksum_verified"], true, "{done:#}");
         assert_eq!(p["last_error"], Value::Null, "{done:#}");
-        // The seed read it from outside, the other one from the seed.
+        // The seed read the model from the source, so it used no peer transport. The other node got it over TCP.
         let by = [Value::Null, serde_json::json!(["tcp"])];
         assert_eq!(p["transports"], by[node], "{done:#}");
         let path = Path::new(p["local_path"].as_str().context("local_path")?);
@@ -69,7 +70,7 @@ async fn the_rfc_example_completes() -> Result<()> {
         let object = &found["objects"][0];
         assert_eq!(object["size_bytes"], 262_144, "{found:#}");
         assert_eq!(object["nodes"].as_array().map(Vec::len), Some(2), "{found:#}");
-        // And each node gives exactly these bytes for the id.
+        // Each node serves exactly these bytes for the object's id.
         for node in 0..2 {
             let url = format!(
                 "{}/api/v1/object?model_id=demo-model&revision=r1&format=bin&provider=local&key={id}",

@@ -22,7 +22,7 @@ struct Speller {
 }
 
 impl Speller {
-    /// The fields of the schema and of its alternatives. Those of a list are its items'.
+    /// Returns the fields of the schema and of its alternatives. For a list, it returns the fields of its items.
     fn fields(&self, schema: &Value) -> Map<String, Value> {
         let target = schema["$ref"]
             .as_str()

@@ -57,7 +57,7 @@ async fn intact_clients_recover_from_every_disturbance() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_skipped_check_is_caught_by_one_version() -> Result<()> {
+async fn skipped_check_of_a_copy_is_detected_by_the_one_version_checker() -> Result<()> {
     for step in [
         FolderRemoved,
         FileRemoved,

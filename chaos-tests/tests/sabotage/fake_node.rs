@@ -1,4 +1,4 @@
-//! A node that speaks the session protocol, moves no bytes, and reports what it is told to.
+//! A fake node that speaks the session protocol, transfers nothing, and reports what the test tells it to.
 
 use anyhow::{Context, Result};
 use mooncake_proto::pb::session::{self as pb, master_frame::Body as Down};
@@ -19,7 +19,7 @@ impl FakeNode {
         })
     }
 
-    /// The next order to download.
+    /// Waits up to `patience` for the next task assignment to download.
     pub async fn ordered(&mut self, patience: Duration) -> Result<pb::Order> {
         let next = async {
             loop {
@@ -37,7 +37,7 @@ impl FakeNode {
             .context("no order came")?
     }
 
-    /// Reports that this order failed, for now.
+    /// Reports a retryable failure of this task.
     pub async fn fail(&self, order: &pb::Order) -> Result<()> {
         self.session.fail(order).await
     }

@@ -1,4 +1,4 @@
-//! A master whose state machine takes reports of attempts that are over.
+//! A master whose state machine accepts reports about attempts that have ended.
 
 use crate::{Bench, LONG, SWITCHES, fake_node::FakeNode, names};
 use anyhow::{Context, Result, ensure};
@@ -8,8 +8,9 @@ use mooncake_testbed::{
     workload::{Library, Planner, Step},
 };
 
-/// A node fails at its first attempt, is ordered a second one, and reports the failure of the first one again. Where
-/// that is taken for the second's, a third is ordered at once; else when the second has failed, too.
+/// A node fails its first attempt, is assigned a second one, and reports the first failure again. A master that takes
+/// this report for the second attempt's assigns a third immediately. An intact master waits until the second has failed
+/// too.
 async fn run(sabotage: Option<&str>) -> Result<Vec<&'static str>> {
     let mut cluster = Cluster::prepare(&ClusterOptions {
         masters: 1,
@@ -34,7 +35,8 @@ async fn run(sabotage: Option<&str>) -> Result<Vec<&'static str>> {
     ensure!(first.fence != second.fence, "{first:?} {second:?}");
     node.fail(&first).await?;
     if sabotage.is_none() {
-        // A report in the same stream is taken after the one before it: when this one shows, the stale one was taken.
+        // Reports on one stream are processed in order. So once this one has taken effect, the stale one has been
+        // processed.
         node.fail(&second).await?;
     }
     node.ordered(LONG).await.context("the third attempt")?;
@@ -53,7 +55,7 @@ async fn run(sabotage: Option<&str>) -> Result<Vec<&'static str>> {
 }
 
 #[tokio::test]
-async fn a_skipped_fence_is_caught_by_answers_and_digests() -> Result<()> {
+async fn skipped_fencing_check_is_detected_by_the_answers_and_digests_checkers() -> Result<()> {
     assert_eq!(run(None).await?, Vec::<&str>::new());
     let caught = run(Some("skip_fence")).await?;
     assert!(

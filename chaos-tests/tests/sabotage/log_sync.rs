@@ -39,7 +39,7 @@ async fn run(sabotage: Option<&str>) -> Result<Vec<&'static str>> {
 }
 
 #[tokio::test]
-async fn a_dropped_log_sync_is_caught_by_acknowledged() -> Result<()> {
+async fn dropped_log_sync_is_detected_by_the_acknowledged_checker() -> Result<()> {
     assert_eq!(run(None).await?, Vec::<&str>::new());
     let caught = run(Some("drop_sync")).await?;
     assert!(caught.contains(&"acknowledged"), "{caught:?}");

@@ -1,8 +1,8 @@
-//! Proof that the checkers check: the product with one rule broken on purpose, and the checker that must notice.
+//! Shows that the checkers detect bugs: each test injects one bug into the product, and a checker must report it.
 //!
-//! Needs binaries with the switches (`mooncake-master/sabotage`, `mooncake-client/failpoints`), which no release build
-//! has. Each test runs the same script with the rule
-//! intact first: a checker that always complains proves nothing.
+//! These tests need binaries built with the features `mooncake-master/sabotage` and `mooncake-client/failpoints`, which
+//! no release build has. Each test first runs its script without the bug, because a checker that always fails proves
+//! nothing.
 
 mod check;
 mod drill;
@@ -24,14 +24,14 @@ use mooncake_testbed::{
 };
 use std::{sync::Arc, time::Duration};
 
-/// Long enough for anything here on a busy 2-core machine; a hang fails, it does not wait for ever.
+/// The timeout that turns a hang into a failure. It suffices for any step on a busy 2-core machine.
 const LONG: Duration = Duration::from_secs(60);
-/// Which rules a master breaks (`mooncake_raft_store::sabotage`).
+/// The environment variable that selects a master's injected bugs (see `mooncake_raft_store::sabotage`).
 const SWITCHES: &str = "MOONCAKE_SABOTAGE";
-/// The client's switches, of the `fail` crate.
+/// The environment variable with which the `fail` crate selects a client's failpoints.
 const FAILPOINTS: &str = "FAILPOINTS";
 
-/// A history with its caller.
+/// A recorded history of operations, and the caller that performs them.
 struct Bench {
     history: Arc<History>,
     auditor: Arc<Auditor>,
@@ -69,13 +69,13 @@ impl Bench {
         })
     }
 
-    /// What is broken, by every checker that needs no log.
+    /// Returns the violations found by every checker that does not need the Raft log.
     async fn judge(self) -> Result<Vec<Violation>> {
         self.auditor.settle().await?;
         Ok(checks::check(&Evidence::of(self.history.records()?)))
     }
 
-    /// The same with the committed log. Stops the masters.
+    /// Like [`Self::judge`], but also checks the committed Raft log. Stops the masters.
     async fn judge_with_log(self, cluster: &mut Cluster) -> Result<Vec<Violation>> {
         self.auditor.settle().await?;
         let mut evidence = Evidence::of(self.history.records()?);
@@ -86,7 +86,7 @@ impl Bench {
     }
 }
 
-/// Which invariants these are.
+/// Returns the names of the violated invariants.
 fn names(violations: &[Violation]) -> Vec<&'static str> {
     violations.iter().map(|v| v.invariant).collect()
 }

@@ -1,4 +1,4 @@
-//! A client that publishes the final folder before it has checked what is in it.
+//! A client that publishes the final directory before it has verified the content.
 
 use crate::{Bench, FAILPOINTS, LONG, names};
 use anyhow::{Result, ensure};
@@ -8,7 +8,7 @@ use mooncake_testbed::{
 };
 use std::time::Instant;
 
-/// A model goes to two nodes, the second of which obeys the switches.
+/// Stages a model on two nodes. The second one runs with the failpoints in `sabotage`.
 async fn run(sabotage: Option<&str>) -> Result<Vec<&'static str>> {
     let models = tempfile::tempdir()?;
     let base = models.path().display().to_string();
@@ -43,7 +43,7 @@ async fn run(sabotage: Option<&str>) -> Result<Vec<&'static str>> {
 }
 
 #[tokio::test]
-async fn publishing_before_the_last_digest_is_caught_by_staged() -> Result<()> {
+async fn publishing_before_the_last_digest_check_is_detected_by_the_staged_checker() -> Result<()> {
     assert_eq!(run(None).await?, Vec::<&str>::new());
     let caught = run(Some("fetch::skip=return;publish::skip_checks=return")).await?;
     assert!(caught.contains(&"staged"), "{caught:?}");

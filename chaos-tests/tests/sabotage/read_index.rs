@@ -1,4 +1,4 @@
-//! A master that answers a read without asking a quorum whether it still leads.
+//! A master that serves a read without confirming its leadership with a quorum.
 
 use crate::{Bench, LONG, SWITCHES, names};
 use anyhow::{Context, Result, ensure};
@@ -9,7 +9,8 @@ use mooncake_testbed::{
 };
 use std::time::{Duration, Instant};
 
-/// A job is read at the leader, which is then cut off; the job is canceled at its successor and read at the old one.
+/// Reads a job at the leader, cuts the leader off, cancels the job at its successor, and reads it at the old leader
+/// again.
 async fn run(sabotage: Option<&str>) -> Result<Vec<&'static str>> {
     let mut bed = Testbed::prepare(TestbedOptions {
         clients: 1,
@@ -22,7 +23,7 @@ async fn run(sabotage: Option<&str>) -> Result<Vec<&'static str>> {
     }
     let models = tempfile::tempdir()?;
     let url = bed.serve(models.path()).await?.url.clone();
-    // So slow that the job is live as long as this takes.
+    // The source is so slow that the job keeps running throughout the test.
     bed.source()?.limit_rate(Some(1000));
     let library = Library::create(models.path(), &url, 1, 1)?;
     bed.cluster.start_all().await?;
@@ -59,7 +60,7 @@ async fn run(sabotage: Option<&str>) -> Result<Vec<&'static str>> {
         job: sent.job,
         stale: false,
     };
-    // No answer is fine, a wrong one is not.
+    // The old leader may fail to respond, but it must not respond with stale state.
     let read = bench.caller.take(old, read).await;
     if sabotage.is_none() {
         ensure!(read.seen().is_none(), "it answered without a quorum: {read:?}");
@@ -71,7 +72,7 @@ async fn run(sabotage: Option<&str>) -> Result<Vec<&'static str>> {
 }
 
 #[tokio::test]
-async fn a_read_without_the_read_index_is_caught_by_linear() -> Result<()> {
+async fn read_without_read_index_is_detected_by_the_linearizability_checker() -> Result<()> {
     assert_eq!(run(None).await?, Vec::<&str>::new());
     let caught = run(Some("skip_read_index")).await?;
     assert!(caught.contains(&"linear"), "{caught:?}");

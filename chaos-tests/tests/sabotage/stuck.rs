@@ -1,4 +1,4 @@
-//! A master whose state machine or planner blocks for good, while the rest of it runs.
+//! A master whose state machine or planner blocks forever, while the rest of it runs.
 
 use anyhow::Result;
 use mooncake_testbed::{

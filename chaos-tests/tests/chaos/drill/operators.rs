@@ -26,7 +26,7 @@ async fn drill(cluster: &Cluster, flags: &[&str]) -> Result<(i32, String, String
 }
 
 #[tokio::test]
-async fn avoids_busy_nodes_and_takes_no_leader_away_for_a_job_that_cannot_start() -> Result<()> {
+async fn drill_avoids_busy_nodes_and_spares_the_leader_if_its_job_cannot_start() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let model = Model::create(dir.path(), "slow", &[("w.bin", 4 << 20)])?;
     let source = HttpSource::start(dir.path()).await?;
@@ -93,7 +93,7 @@ async fn skips_a_master_that_is_down() -> Result<()> {
 }
 
 #[tokio::test]
-async fn heal_runs_to_its_end_without_a_reader_and_despite_further_signals() -> Result<()> {
+async fn heal_command_finishes_despite_closed_output_and_further_signals() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let cluster = start(dir.path(), 3, 0, "/none").await?;
     let exists = async |name: &str| eventually(name, async || Ok(dir.path().join(name).exists())).await;
@@ -145,7 +145,7 @@ async fn heal_runs_to_its_end_without_a_reader_and_despite_further_signals() -> 
 }
 
 #[tokio::test]
-async fn a_failed_heal_is_repeated_at_once_and_names_its_master_if_it_never_works() -> Result<()> {
+async fn failed_heal_is_retried_immediately_and_names_its_master_if_it_keeps_failing() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let cluster = start(dir.path(), 3, 0, "/none").await?;
     let runs = dir.path().join("runs");

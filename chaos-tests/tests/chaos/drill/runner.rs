@@ -18,7 +18,8 @@ pub(crate) struct Drill {
 }
 
 impl Drill {
-    /// Without a nemesis, the drill transfers leadership. A `--heal` among the flags replaces the nemesis's own.
+    /// Starts a drill. Without a nemesis (an injected fault), the drill transfers leadership. A `--heal` among the
+    /// flags replaces the command that heals the nemesis.
     pub(crate) fn start(
         bed: &Testbed,
         endpoints: &str,
@@ -50,7 +51,7 @@ impl Drill {
         })
     }
 
-    /// Does what the drill's commands ask for, if anything.
+    /// Injects or heals the nemesis, if one of the drill's commands has requested that.
     pub(crate) async fn serve(&mut self, bed: &mut Testbed) -> Result<()> {
         let [fault, heal] = ["fault", "heal"].map(|step| bed.dir().join(step));
         if let (Ok(id), Some(nemesis)) = (fs::read_to_string(&fault), self.nemesis.clone()) {
@@ -66,7 +67,7 @@ impl Drill {
         Ok(())
     }
 
-    /// Returns the exit code.
+    /// Waits for the drill to exit, and returns its exit code.
     pub(crate) async fn wait(&mut self, bed: &mut Testbed) -> Result<Option<i32>> {
         let began = Instant::now();
         while self.process.is_running() {

@@ -1,4 +1,4 @@
-//! Clients that die or stand still, and bytes that are damaged on disk or on the wire.
+//! Clients that die or freeze, and bytes that are damaged on disk or in transit.
 
 use super::BLOCK_BYTES;
 use crate::LONG;
@@ -10,7 +10,7 @@ use mooncake_testbed::{
 use mooncake_testing::eventually;
 use serde_json::Value;
 
-/// Where the source stops until a test lets it go on: whole blocks of a file of 16 MiB.
+/// The offset at which the source pauses until a test releases it. It is a block boundary in the file of 16 MiB.
 const HELD: u64 = 12 << 20;
 
 struct Transfer {
@@ -20,7 +20,7 @@ struct Transfer {
 }
 
 impl Transfer {
-    /// One master, two clients, a job of theirs not begun yet.
+    /// Starts one master and two clients, and prepares a model. The job is not created yet.
     async fn new(id: &str) -> Result<Self> {
         let mut bed = Testbed::start(TestbedOptions {
             masters: 1,
@@ -31,7 +31,8 @@ impl Transfer {
         .await?;
         let folder = tempfile::tempdir()?;
         let model = Model::create(folder.path(), id, &[("a.bin", 16 << 20)])?;
-        // Whatever the machine does meanwhile, the transfer is in its middle until `finish`.
+        // The source pauses here until the test releases it, so the transfer stays unfinished however fast the machine
+        // is.
         bed.serve(folder.path()).await?.hold_at(HELD);
         Ok(Self {
             bed,
@@ -50,7 +51,7 @@ impl Transfer {
         Ok(())
     }
 
-    /// Until client 1 has verified so many bytes.
+    /// Waits until client 1 has verified this many bytes.
     async fn arrived(&mut self, bytes: u64) -> Result<()> {
         let id = self.model.id.clone();
         let node = self.bed.cluster.nodes[1].clone();
@@ -85,7 +86,7 @@ impl Transfer {
         Ok(())
     }
 
-    /// The number of a client's attempt.
+    /// Returns the attempt number of the node's placement.
     async fn attempt(&mut self, node: usize) -> Result<u64> {
         let job = self.bed.cluster.job(&self.model.id).await?;
         let placement = self.bed.cluster.placement(&job, node);
@@ -136,10 +137,10 @@ async fn a_frozen_client_is_suspected_and_keeps_its_work() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_bit_that_flips_on_the_disk_is_found() -> Result<()> {
+async fn bit_flipped_on_disk_is_detected() -> Result<()> {
     let mut t = Transfer::new("diskbit").await?;
     t.begin().await?;
-    // All of what the source gives is there, and known for good: the journal says so after a kill.
+    // Wait until the journal has every block that the source has sent, so that they survive a kill.
     let root = t.bed.cluster.roots[1].clone();
     eventually("the journal has what came", async || {
         Ok(journaled_blocks(&root)?.len() as u64 == HELD / BLOCK_BYTES)
@@ -153,7 +154,7 @@ async fn a_bit_that_flips_on_the_disk_is_found() -> Result<()> {
 }
 
 #[tokio::test]
-async fn bits_that_flip_on_the_wire_are_found_and_cost_a_repeat() -> Result<()> {
+async fn bits_flipped_in_transit_are_detected_and_the_blocks_fetched_again() -> Result<()> {
     let mut t = Transfer::new("wirebit").await?;
     let nemesis = Nemesis::CorruptWire {
         to: 1,
@@ -165,7 +166,7 @@ async fn bits_that_flip_on_the_wire_are_found_and_cost_a_repeat() -> Result<()> 
     eventually("both bits have flipped", async || Ok(fault.flips() == 2)).await?;
     assert!(fault.wire_connections() > 0);
     t.go_on()?;
-    // Still through the wire, which flips no more.
+    // The transfer still goes through the proxy, which no longer flips bits.
     let id = t.model.id.clone();
     let done = t.bed.cluster.wait_ended(&id, LONG).await?;
     assert_eq!(done["status"], "completed", "{done:#}");

@@ -10,7 +10,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 const MONTH_S: i64 = 30 * 86_400;
 const YEAR_S: i64 = 365 * 86_400;
-/// Far above the duration of a test, far below every offset.
+/// The allowed error of a job's date. It is far above a test's duration, and far below every clock offset.
 const TOLERANCE_S: i64 = 3600;
 
 async fn start(offsets_s: [i64; 3]) -> Result<Testbed> {

@@ -8,7 +8,7 @@ use mooncake_testing::eventually;
 use std::time::Instant;
 
 const DISK_BYTES: u64 = 64 << 20;
-/// Larger than what a file system keeps beside a name.
+/// The content of a file that is never synced. It is too large for a file system to store inline with the metadata.
 const CANARY: &[u8] = &[7; 64 << 10];
 
 #[tokio::test]
@@ -27,7 +27,8 @@ async fn power_loss_on_all_masters_keeps_what_was_acknowledged() -> Result<()> {
     let fault = Nemesis::PowerLoss(Who::All).inject(&mut bed).await?;
     fault.heal(&mut bed).await?;
     for canary in &canaries {
-        // Its name may be there: a master's own sync takes the names along, never the data of other files.
+        // The canary's directory entry may survive, because a master's sync commits metadata too. Its data must not
+        // survive.
         assert!(
             std::fs::read(canary).map_or(true, |data| data != CANARY),
             "{} survived: no power was lost",
@@ -41,7 +42,7 @@ async fn power_loss_on_all_masters_keeps_what_was_acknowledged() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_leader_whose_disk_is_full_ends_and_another_takes_over() -> Result<()> {
+async fn leader_with_a_full_disk_exits_and_another_takes_over() -> Result<()> {
     let mut bed = masters_only(|o| o.master_disk_bytes = Some(DISK_BYTES)).await?;
     let fault = Nemesis::DiskFull(Who::Leader).inject(&mut bed).await?;
     let full = fault.victims[0];
@@ -86,7 +87,7 @@ async fn two_clients(id: &str, bytes: u64) -> Result<(Testbed, Model, tempfile::
 }
 
 #[tokio::test]
-async fn power_loss_on_a_client_costs_no_more_than_a_repeat() -> Result<()> {
+async fn power_loss_on_a_client_only_causes_blocks_to_be_fetched_again() -> Result<()> {
     let (mut bed, model, _folder) = two_clients("power", 12 << 20).await?;
     bed.source()?.limit_rate(Some(4 << 20));
     let nodes = bed.cluster.nodes.clone();
@@ -117,7 +118,7 @@ async fn power_loss_on_a_client_costs_no_more_than_a_repeat() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_client_whose_disk_is_full_says_so_and_succeeds_with_space() -> Result<()> {
+async fn client_reports_a_full_disk_and_succeeds_once_it_has_space() -> Result<()> {
     let (mut bed, model, _folder) = two_clients("full", 6 << 20).await?;
     let fault = Nemesis::ClientDiskFull(1).inject(&mut bed).await?;
     let nodes = bed.cluster.nodes.clone();
@@ -149,7 +150,7 @@ async fn failover_on_slow_disks_takes_at_most_three_terms() -> Result<()> {
     .await?;
     bed.allow_slow_disks()?;
     bed.cluster.start_all().await?;
-    // Without back-off, about half of the kills take too many terms.
+    // Repeat the failover, because without election back-off only about half of the kills would take too many terms.
     for (round, kind) in [Nemesis::Kill, Nemesis::Kill, Nemesis::Kill, Nemesis::Freeze]
         .iter()
         .enumerate()

@@ -1,4 +1,4 @@
-//! Masters that die, stand still, are restarted, lose the time of day.
+//! Masters that die, freeze, restart, or whose wall clocks jump.
 
 use super::{calm, leader_among, masters_only, post_job, probe, term, view, whole, write};
 use crate::LONG;
@@ -7,7 +7,7 @@ use mooncake_testbed::{Nemesis, Testbed, Who};
 use serde_json::Value;
 
 #[tokio::test]
-async fn killing_leader_follower_majority_and_all() -> Result<()> {
+async fn cluster_recovers_from_killing_the_leader_a_follower_a_majority_or_all() -> Result<()> {
     let mut bed = masters_only(calm).await?;
     let before = whole(&mut bed).await?;
 
@@ -99,7 +99,7 @@ async fn a_rolling_restart_replaces_every_process_and_loses_nothing() -> Result<
     Ok(())
 }
 
-/// What the state says about when a job was made.
+/// Returns the job's creation time, as the masters have recorded it.
 async fn created(bed: &mut Testbed, id: &str) -> Result<String> {
     let list: Value = bed.cluster.get("/api/v1/model-distribution/jobs").await?;
     let jobs = list["jobs"].as_array().context("jobs")?;
@@ -107,11 +107,11 @@ async fn created(bed: &mut Testbed, id: &str) -> Result<String> {
     Ok(job["created_at"].as_str().context("created_at")?.to_owned())
 }
 
-/// Minutes of a time stamp (`2026-11-29T19:46:54.075Z`) since 0000-03-01.
+/// Converts a timestamp such as `2026-11-29T19:46:54.075Z` to minutes since 0000-03-01.
 fn minutes(stamp: &str) -> Result<i64> {
     let part = |from: usize, to: usize| -> Result<i64> { Ok(stamp.get(from..to).context("short")?.parse()?) };
     let (year, month, day) = (part(0, 4)?, part(5, 7)?, part(8, 10)?);
-    // Years that begin in March, so that a leap day is a year's last.
+    // Count years from March, so that a leap day is the last day of its year.
     let (year, month) = if month < 3 {
         (year - 1, month + 9)
     } else {
@@ -133,7 +133,7 @@ async fn a_wall_clock_that_jumps_is_seen_by_the_next_leader_only() -> Result<()>
     assert_eq!(write(&bed, leader, "clock-0").await?, 201);
     let start = minutes(&created(&mut bed, "clock-0").await?)?;
 
-    // Ahead, everywhere: no election, and the leader's time goes on.
+    // Move every clock an hour ahead. That causes no election, and only the next leader picks up the new time.
     let fault = Nemesis::ClockJump(Who::All, 3600).inject(&mut bed).await?;
     bed.cluster.masters[leader].freeze()?;
     let rest: Vec<usize> = (0..3).filter(|&i| i != leader).collect();
@@ -148,7 +148,7 @@ async fn a_wall_clock_that_jumps_is_seen_by_the_next_leader_only() -> Result<()>
         "{start} {ahead}: the new leader read the jump"
     );
 
-    // Back, two hours from there: the log's time does not go back, and nobody is deposed by it.
+    // Move every clock two hours back from there. The log's time must not go back, and no election may start.
     fault.heal(&mut bed).await?;
     let fault = Nemesis::ClockJump(Who::All, -3600).inject(&mut bed).await?;
     assert_eq!(whole(&mut bed).await?, after, "no election");
@@ -173,19 +173,19 @@ async fn a_wiped_master_is_refused_under_its_old_id_and_comes_back_under_a_new_o
     let fault = Nemesis::Wipe(Who::Follower).inject(&mut bed).await?;
     let wiped = fault.victims[0];
     assert!(!bed.cluster.data_dirs[wiped].exists());
-    // The others go on, and count it as absent.
+    // The other two masters keep committing, and the wiped one remains a member.
     assert_eq!(write(&bed, leader, "meanwhile").await?, 201);
     assert_eq!(members(&bed, leader).await?, [1, 2, 3]);
     fault.heal(&mut bed).await?;
-    // Under the old id its process ended with the code that tells a supervisor not to start it again (the nemesis saw
-    // to that), and said why.
+    // The nemesis has checked that the process with the old id exited with the code that tells a supervisor not to
+    // restart it. Its log must give the reason.
     let (old_id, old) = &bed.cluster.retired[0];
     assert_eq!(*old_id, wiped as u64 + 1);
     old.wait_log("must come back as a new id", LONG).await?;
     let ids: Vec<u64> = (1..=4).filter(|id| id != old_id).collect();
     assert_eq!(members(&bed, leader).await?, ids);
     whole(&mut bed).await?;
-    // The new one counts: with it and without another one there is a majority.
+    // The new master is a voter: it forms a majority with the leader after the third master is killed.
     let other = (0..3).find(|&i| i != wiped && i != leader).context("other")?;
     bed.cluster.masters[other].kill();
     let leader = leader_among(&bed, &[leader, wiped]).await?;
@@ -199,7 +199,7 @@ async fn a_wiped_master_is_refused_under_its_old_id_and_comes_back_under_a_new_o
     Ok(())
 }
 
-/// Ids of the members by what master `i` says.
+/// Returns the ids of the members, as master `i` reports them.
 async fn members(bed: &Testbed, i: usize) -> Result<Vec<u64>> {
     let view = view(bed, i).await?;
     let members = view["members"].as_array().context("members")?;
@@ -207,11 +207,11 @@ async fn members(bed: &Testbed, i: usize) -> Result<Vec<u64>> {
 }
 
 #[tokio::test]
-async fn leadership_that_is_handed_on_and_on_loses_no_write() -> Result<()> {
+async fn repeated_leadership_transfers_lose_no_write() -> Result<()> {
     const TIMES: u32 = 30;
     let mut bed = masters_only(|_| ()).await?;
     let before = whole(&mut bed).await?;
-    // A caller of its own, meanwhile: through any master, each request as often as it takes.
+    // Meanwhile, a separate caller writes through any master, and retries each request until it is acknowledged.
     let (stop, stopped) = tokio::sync::watch::channel(false);
     let caller = tokio::spawn(callers_writes(
         bed.cluster.endpoints.clone(),
@@ -235,7 +235,7 @@ async fn leadership_that_is_handed_on_and_on_loses_no_write() -> Result<()> {
     Ok(())
 }
 
-/// Creates jobs until told to stop; those that were acknowledged.
+/// Creates jobs until it is told to stop, and returns those that were acknowledged.
 async fn callers_writes(
     endpoints: Vec<String>,
     node: String,
@@ -257,7 +257,7 @@ async fn callers_writes(
 }
 
 #[tokio::test]
-async fn members_that_come_and_go_lose_nothing() -> Result<()> {
+async fn adding_and_removing_members_loses_no_write() -> Result<()> {
     let mut bed = masters_only(calm).await?;
     let before = whole(&mut bed).await?;
     let leader = bed.cluster.leader().await?;
@@ -272,7 +272,7 @@ async fn members_that_come_and_go_lose_nothing() -> Result<()> {
         before,
         "a follower that leaves is no election"
     );
-    // The fourth counts: without another of the first three there is a majority.
+    // The fourth master is a voter: a majority remains after another of the original three is killed.
     let other = (0..3).find(|&i| i != gone && i != leader).context("other")?;
     bed.cluster.masters[other].kill();
     assert_eq!(write(&bed, leader, "with-the-fourth").await?, 201);
@@ -288,7 +288,7 @@ async fn members_that_come_and_go_lose_nothing() -> Result<()> {
     for id in ["three", "with-the-fourth"] {
         assert_eq!(bed.cluster.job(id).await?["job_id"], id);
     }
-    // It can be done again, on the same hosts.
+    // The nemesis can be injected again on the same hosts.
     let fault = Nemesis::MembershipChurn.inject(&mut bed).await?;
     fault.heal(&mut bed).await?;
     whole(&mut bed).await?;

@@ -1,4 +1,4 @@
-//! Each nemesis bites: its effect is seen, and after healing the cluster is whole.
+//! Checks that each nemesis (injected fault) has a visible effect, and that the cluster recovers after it is healed.
 
 mod clients;
 mod clocks;
@@ -17,7 +17,8 @@ use mooncake_testing::eventually;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// Three masters, a client for jobs to name, no balancer: requests go to each master by name.
+/// Starts three masters, and one client that jobs can name. There is no balancer, so requests go to each master
+/// directly.
 pub(crate) async fn masters_only(change: impl FnOnce(&mut TestbedOptions)) -> Result<Testbed> {
     Testbed::start(options(change)).await
 }
@@ -40,18 +41,19 @@ fn options(change: impl FnOnce(&mut TestbedOptions)) -> TestbedOptions {
     options
 }
 
-/// Blocks of models as small as these.
+/// The block size of the small models in these tests.
 pub(crate) const BLOCK_BYTES: u64 = 256 << 10;
 
-/// For tests that count elections and are about anything but time-outs: a machine that stands still starts none.
+/// Sets long Raft timeouts, so that a stall of the test machine starts no election. It is for tests that count
+/// elections but do not test timeouts.
 pub(crate) fn calm(options: &mut TestbedOptions) {
     options.master_args = ClusterOptions::calm().timer_args();
 }
 
-/// Longer than a few lost packets take on a link that is full.
+/// The timeout of [`view`]. It allows for a few lost packets on a saturated link.
 const VIEW: Duration = Duration::from_secs(10);
 
-/// What master `i` says of itself and the cluster; an error if it does not answer within [`VIEW`].
+/// Returns the cluster status as master `i` reports it. Fails if the master does not respond within [`VIEW`].
 pub(crate) async fn view(bed: &Testbed, i: usize) -> Result<Value> {
     let url = format!("{}/api/v1/cluster?digest=true", bed.cluster.endpoints[i]);
     let request = bed.cluster.http.get(url).timeout(VIEW);
@@ -62,17 +64,17 @@ pub(crate) async fn term(bed: &Testbed, i: usize) -> Result<u64> {
     view(bed, i).await?["term"].as_u64().context("term")
 }
 
-/// Longer than a cut-off leader waits for the quorum (1 s) before it says 503.
+/// The timeout of [`probe`]. It exceeds the 1 s that a cut-off leader waits for a quorum before it responds with 503.
 const PROBE: Duration = Duration::from_secs(3);
 
-/// Status of `/readyz` or `/leaderz` of master `i`; 0: it does not answer within [`PROBE`].
+/// Returns the HTTP status of a probe such as `/readyz` on master `i`, or 0 if it does not respond within [`PROBE`].
 pub(crate) async fn probe(bed: &Testbed, i: usize, path: &str) -> u16 {
     let url = format!("{}{path}", bed.cluster.endpoints[i]);
     let request = bed.cluster.http.get(url).timeout(PROBE);
     request.send().await.map_or(0, |a| a.status().as_u16())
 }
 
-/// Waits until one of `masters` leads, confirmed by a quorum; its index.
+/// Waits until a quorum confirms one of `masters` as the leader, and returns its index.
 pub(crate) async fn leader_among(bed: &Testbed, masters: &[usize]) -> Result<usize> {
     let mut leader = None;
     eventually("a leader among the masters that see each other", async || {
@@ -87,18 +89,20 @@ pub(crate) async fn leader_among(bed: &Testbed, masters: &[usize]) -> Result<usi
     leader.context("just found")
 }
 
-/// A write through the log, to master `i`: a job of a new model that its node may not read. 201, or why not.
+/// Sends master `i` a write that goes through the Raft log: a job for a new model, whose source the node may not read.
+/// Returns the HTTP status, which is 201 on success.
 pub(crate) async fn write(bed: &Testbed, i: usize, id: &str) -> Result<u16> {
     write_sized(bed, i, id, 1).await
 }
 
-/// The same with so many chunks of names that follow no pattern, 64 bytes each, so that all are in the log.
+/// Like [`write()`], with a manifest of `chunks` ids of 64 bytes. The ids follow no pattern, so the log stores them
+/// all.
 pub(crate) async fn write_sized(bed: &Testbed, i: usize, id: &str, chunks: usize) -> Result<u16> {
     let (url, node) = (&bed.cluster.endpoints[i], &bed.cluster.nodes[0]);
     post_job(&bed.cluster.http, url, node, id, chunks).await
 }
 
-/// The same, to whatever is at `url`, for whatever node.
+/// Like [`write_sized`], for any URL and target node.
 pub(crate) async fn post_job(
     http: &reqwest::Client,
     url: &str,
@@ -116,7 +120,7 @@ pub(crate) async fn post_job(
         "download_url": "http://192.0.2.1/not-allowed",
         "chunk_layout": {"chunk_size_bytes": 1, "chunk_count": chunks, "object_prefix": prefix}});
     if chunks > 1 {
-        // An odd factor: all are different, and no two neighbours look alike.
+        // Multiplying by an odd factor keeps all ids distinct, and makes consecutive ones look unrelated.
         let name = |n: usize| (n as u128 + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15_F39C_C060_5CED_C835);
         let ids: Vec<_> = (0..chunks)
             .map(|n| format!("{prefix}/{:064x}", name(n)))
@@ -133,7 +137,7 @@ pub(crate) async fn post_job(
     Ok(status)
 }
 
-/// Waits until all masters are ready and have equal states at equal indices; their common term.
+/// Waits until all masters are ready and have equal states at equal log indices. Returns their common term.
 pub(crate) async fn whole(bed: &mut Testbed) -> Result<u64> {
     bed.cluster.wait_ready().await?;
     let mut agreed = None;

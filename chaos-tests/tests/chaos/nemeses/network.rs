@@ -1,4 +1,4 @@
-//! Partitions of all shapes, loss, slow links.
+//! Network partitions of all shapes, packet loss and slow links.
 
 use super::{calm, leader_among, masters_only, probe, term, view, whole, write, write_sized};
 use anyhow::{Context, Result};
@@ -13,7 +13,7 @@ use serde_json::Value;
 use std::time::{Duration, Instant};
 
 #[tokio::test]
-async fn an_isolated_leader_is_replaced_and_says_that_it_leads_no_more() -> Result<()> {
+async fn isolated_leader_is_replaced_and_stops_reporting_leadership() -> Result<()> {
     let mut bed = masters_only(|_| ()).await?;
     let before = whole(&mut bed).await?;
     let fault = Nemesis::Isolate(Who::Leader).inject(&mut bed).await?;
@@ -22,7 +22,7 @@ async fn an_isolated_leader_is_replaced_and_says_that_it_leads_no_more() -> Resu
     let new = leader_among(&bed, &rest).await?;
     assert!(term(&bed, new).await? > before);
     assert_eq!(write(&bed, new, "majority-side").await?, 201);
-    // The door still reaches it: it runs, and claims nothing.
+    // Callers still reach the old leader. It is alive, but reports neither leadership nor readiness.
     assert_eq!(probe(&bed, old, "/livez").await, 200);
     eventually("the old leader turns not ready", async || {
         Ok(probe(&bed, old, "/leaderz").await == 503 && probe(&bed, old, "/readyz").await == 503)
@@ -31,7 +31,7 @@ async fn an_isolated_leader_is_replaced_and_says_that_it_leads_no_more() -> Resu
     fault.heal(&mut bed).await?;
     whole(&mut bed).await?;
 
-    // An isolated follower changes nothing for the others, and does not depose them when it is back.
+    // An isolated follower does not affect the others, and does not depose their leader when it returns.
     let term_now = term(&bed, 0).await?;
     let fault = Nemesis::Isolate(Who::Follower).inject(&mut bed).await?;
     let cut = fault.victims[0];
@@ -46,7 +46,7 @@ async fn an_isolated_leader_is_replaced_and_says_that_it_leads_no_more() -> Resu
 }
 
 #[tokio::test]
-async fn one_way_partitions_of_the_leader() -> Result<()> {
+async fn cluster_recovers_from_one_way_partitions_of_the_leader() -> Result<()> {
     let mut bed = masters_only(|_| ()).await?;
     for (n, nemesis) in [Nemesis::MuteLeader, Nemesis::DeafLeader].into_iter().enumerate() {
         let before = whole(&mut bed).await?;
@@ -65,7 +65,7 @@ async fn one_way_partitions_of_the_leader() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_bridge_keeps_a_leader_that_a_majority_sees() -> Result<()> {
+async fn bridge_partition_keeps_a_leader_that_a_majority_reaches() -> Result<()> {
     let mut bed = masters_only(|_| ()).await?;
     whole(&mut bed).await?;
     let fault = Nemesis::Bridge.inject(&mut bed).await?;
@@ -73,7 +73,7 @@ async fn a_bridge_keeps_a_leader_that_a_majority_sees() -> Result<()> {
         anyhow::bail!("two ends")
     };
     let middle = (0..3).find(|i| *i != a && *i != b).context("one sees both")?;
-    // The two ends do not see each other, whoever leads.
+    // The masters at the two ends of the bridge cannot reach each other, whichever master leads.
     let refused = bed.network.host(&master_host(a))?.namespace.run(
         "timeout",
         &[
@@ -88,7 +88,7 @@ async fn a_bridge_keeps_a_leader_that_a_majority_sees() -> Result<()> {
         "",
     );
     assert!(refused.is_err(), "the ends still see each other");
-    // One of the three leads and commits with the middle.
+    // One of the three leads, and the master in the middle is part of its quorum.
     let leader = leader_among(&bed, &[a, middle, b]).await?;
     assert_eq!(write(&bed, leader, "bridge").await?, 201);
     if leader == middle {
@@ -96,7 +96,7 @@ async fn a_bridge_keeps_a_leader_that_a_majority_sees() -> Result<()> {
     } else {
         let cut = if leader == a { b } else { a };
         eventually("the end that the leader does not see is not ready", async || {
-            // Or leadership went to the middle meanwhile, which both see.
+            // Leadership may have moved to the master in the middle meanwhile, which both ends reach.
             Ok(probe(&bed, cut, "/readyz").await == 503 || probe(&bed, middle, "/leaderz").await == 200)
         })
         .await?;
@@ -107,8 +107,7 @@ async fn a_bridge_keeps_a_leader_that_a_majority_sees() -> Result<()> {
     Ok(())
 }
 
-/// Segments that the host's kernel has sent again so far.
-/// What a host has sent over TCP: (segments again, all).
+/// Returns the TCP segments that the host has sent so far, as (retransmitted, all).
 fn segments(bed: &Testbed, host: &str) -> Result<(u64, u64)> {
     let text = bed
         .network
@@ -125,11 +124,11 @@ fn segments(bed: &Testbed, host: &str) -> Result<(u64, u64)> {
     Ok((value("RetransSegs")?, value("OutSegs")?))
 }
 
-/// Of so many segments at least one is sent again where every fifth packet is lost.
+/// With 20% packet loss, at least one in this many segments is retransmitted.
 const LEAST_AGAIN: u64 = 25;
 
 #[tokio::test]
-async fn writes_go_on_under_loss() -> Result<()> {
+async fn writes_succeed_under_packet_loss() -> Result<()> {
     let mut bed = masters_only(|_| ()).await?;
     let sum = |bed: &Testbed| -> Result<(u64, u64)> {
         (0..3).try_fold((0, 0), |(again, all), i| {
@@ -140,7 +139,7 @@ async fn writes_go_on_under_loss() -> Result<()> {
     let before = sum(&bed)?;
     let fault = Nemesis::Loss { percent: 20 }.inject(&mut bed).await?;
     for n in 0..20 {
-        // The leader may change, and a request may be lost with it: what counts is that it gets there.
+        // The leader may change and lose a request, so only require that the write succeeds eventually.
         eventually("a write under loss", async || {
             let leader = leader_among(&bed, &[0, 1, 2]).await?;
             Ok(matches!(
@@ -152,7 +151,7 @@ async fn writes_go_on_under_loss() -> Result<()> {
     }
     let after = sum(&bed)?;
     let (again, all) = (after.0 - before.0, after.1 - before.1);
-    // A lost acknowledgement is made good by the next one: not all that is lost is sent again.
+    // The next ACK covers a lost one, so fewer segments are retransmitted than are lost.
     assert!(
         again * LEAST_AGAIN >= all,
         "{again} of {all} segments were sent again: next to nothing was lost"
@@ -168,12 +167,12 @@ async fn writes_go_on_under_loss() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_far_leader_commits_after_the_way_there_and_back() -> Result<()> {
+async fn distant_leader_needs_a_round_trip_to_commit() -> Result<()> {
     const ONE_WAY_MS: u64 = 60;
     let mut bed = masters_only(|_| ()).await?;
     whole(&mut bed).await?;
     let fault = Nemesis::Delay(Who::Leader, ONE_WAY_MS).inject(&mut bed).await?;
-    // Its connections were broken once; from here on nothing may be elected.
+    // Injecting the delay broke the leader's connections once. From here on, there must be no election.
     let leader = leader_among(&bed, &[0, 1, 2]).await?;
     eventually("the connections go through the wires", async || {
         Ok(fault.wire_connections() >= 2)
@@ -218,7 +217,7 @@ async fn masters_that_are_far_from_each_other_elect_and_commit() -> Result<()> {
         assert!(term(&bed, next).await? > before);
         bed.cluster.masters[leader].start()?;
     }
-    // Once elected, nobody is deposed by the way that heartbeats take.
+    // Once a leader is elected, the latency of its heartbeats must not depose it.
     let leader = leader_among(&bed, &[0, 1, 2]).await?;
     bed.cluster.wait_ready().await?;
     let before = term(&bed, leader).await?;
@@ -233,8 +232,8 @@ async fn masters_that_are_far_from_each_other_elect_and_commit() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_packet_filter_that_refuses_on_the_leaders_behalf_deposes_nobody() -> Result<()> {
-    /// Many election time-outs, and longer than any lease.
+async fn packet_filter_that_refuses_connections_to_the_leader_causes_no_election() -> Result<()> {
+    /// Spans many election timeouts, and is longer than any lease.
     const LONG_ENOUGH: Duration = Duration::from_secs(3);
     let mut bed = masters_only(|_| ()).await?;
     for filter in [Filter::AtFollower, Filter::AtLeader] {
@@ -244,9 +243,9 @@ async fn a_packet_filter_that_refuses_on_the_leaders_behalf_deposes_nobody() -> 
             anyhow::bail!("two ends")
         };
         let third = (0..3).find(|i| *i != leader && *i != follower).context("third")?;
-        // As from a dead process: at once.
+        // Connections to the leader are refused immediately, as if its process had died.
         let to = bed.rpc_address(leader)?;
-        // Through a follower that may not dial the leader nothing can be written.
+        // A follower that cannot connect to the leader cannot forward writes, so write only through the other masters.
         let (refused, through) = match filter {
             Filter::AtFollower => (vec![follower], vec![leader, third]),
             Filter::AtLeader => (vec![follower, third], vec![leader]),
@@ -277,8 +276,8 @@ async fn a_packet_filter_that_refuses_on_the_leaders_behalf_deposes_nobody() -> 
 }
 
 #[tokio::test]
-async fn a_leader_that_its_quorum_does_not_reach_is_left_by_the_front_door() -> Result<()> {
-    /// What a caller may be kept waiting for, once a cut-off leader is out.
+async fn balancer_stops_using_a_leader_that_is_cut_off_from_its_quorum() -> Result<()> {
+    /// The longest acceptable response time once the balancer has stopped using the cut-off leader.
     const PROMPT: Duration = Duration::from_secs(1);
     const IN_A_ROW: usize = 20;
     let mut bed = Testbed::start(TestbedOptions {
@@ -291,7 +290,7 @@ async fn a_leader_that_its_quorum_does_not_reach_is_left_by_the_front_door() -> 
     let old = bed.cluster.leader().await?;
     let rest: Vec<usize> = (0..3).filter(|&i| i != old).collect();
     let [cut, b, c] = [old, rest[0], rest[1]].map(master_host);
-    // Only from the other masters: the balancer and the callers still reach it.
+    // Cut the leader off only from the other masters. The balancer and the callers still reach it.
     bed.network
         .partition(&[&[cut.as_str()], &[b.as_str(), c.as_str()]])?;
     eventually("the cut-off leader turns not ready", async || {
@@ -322,7 +321,7 @@ async fn a_leader_that_its_quorum_does_not_reach_is_left_by_the_front_door() -> 
 }
 
 #[tokio::test]
-async fn a_snapshot_over_a_slow_link_arrives_and_deposes_nobody() -> Result<()> {
+async fn snapshot_over_a_slow_link_arrives_without_an_election() -> Result<()> {
     const RATE: u64 = 1_000_000;
     let args = ["--snapshot-every=50", "--snapshot-keep=1"].map(str::to_owned);
     let mut bed = masters_only(|o| o.master_args = args.to_vec()).await?;
@@ -337,14 +336,14 @@ async fn a_snapshot_over_a_slow_link_arrives_and_deposes_nobody() -> Result<()> 
         assert_eq!(write(&bed, leader, &format!("small-{n}")).await?, 201);
     }
     for n in 0..8 {
-        // 80 KB of names each: seconds on the slow link.
+        // Each job has 80 KB of chunk ids, which take seconds on the slow link.
         let status = write_sized(&bed, leader, &format!("large-{n}"), 1000).await?;
         assert_eq!(status, 201);
     }
-    // A leader gives up what it was sending to a dead follower when its next attempt fails, and purges then: before
-    // that a follower that comes back is sent the log.
+    // The leader purges its log only after its next attempt to reach the dead follower has failed. A follower that
+    // returned before that would get log entries instead of a snapshot.
     wait_purged(&mut bed, known).await?;
-    // Then nothing but the snapshot is under way: the orders of the large jobs would fill the link just as well.
+    // Wait until the large jobs' task assignments are done, so that only the snapshot uses the slow link.
     eventually("the node has answered every order", async || {
         let failed = bed
             .cluster
@@ -355,7 +354,7 @@ async fn a_snapshot_over_a_slow_link_arrives_and_deposes_nobody() -> Result<()> 
     let slow = Nemesis::SlowLink(Who::All, RATE).inject(&mut bed).await?;
     fault.heal(&mut bed).await?;
     let began = Instant::now();
-    // On a link that is full with the snapshot an answer may come too late (504): it is repeated, as callers do.
+    // The snapshot saturates the link, so a write may time out (504). Retry it, as callers do.
     eventually("a write goes through meanwhile", async || {
         Ok(matches!(write(&bed, leader, "meanwhile").await?, 200 | 201))
     })
@@ -368,7 +367,7 @@ async fn a_snapshot_over_a_slow_link_arrives_and_deposes_nobody() -> Result<()> 
         Ok(v.is_ok_and(|v| v["applied_index"].as_u64() >= Some(target)))
     })
     .await?;
-    // 640 KB of names at this rate; half of that leaves room for whatever packs them.
+    // The snapshot has 640 KB of chunk ids. Expect the transfer time of only half of that, to allow for compression.
     let took = began.elapsed();
     let least = Duration::from_secs(320_000 * 8 / RATE);
     assert!(took >= least, "caught up after {took:?}: the link is not slow");
@@ -388,7 +387,7 @@ async fn a_snapshot_over_a_slow_link_arrives_and_deposes_nobody() -> Result<()> 
 }
 
 #[tokio::test]
-async fn a_slow_snapshot_is_sent_to_one_that_lacks_what_is_purged() -> Result<()> {
+async fn follower_that_lacks_purged_entries_gets_a_snapshot_over_a_slow_link() -> Result<()> {
     const RATE: u64 = 2_000_000;
     let args = ["--snapshot-every=50", "--snapshot-keep=1"].map(str::to_owned);
     let mut bed = masters_only(|o| {
@@ -408,7 +407,7 @@ async fn a_slow_snapshot_is_sent_to_one_that_lacks_what_is_purged() -> Result<()
     let writes = tokio::spawn(async move {
         for n in 0..u64::MAX {
             let id = format!("write-{n}");
-            // One that fails is followed by the next: only that there are some counts here.
+            // The test only needs some writes to succeed, so a failed one is not retried.
             if super::post_job(&http, &url, &node, &id, 1).await.is_err() {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }

@@ -1,4 +1,4 @@
-//! A connected majority serves, and every other master says that it cannot.
+//! A connected majority of masters serves requests, and every other master reports that it cannot.
 
 use super::{calm, leader_among, masters_only, probe, view, whole, with_slow_disks, write, write_sized};
 use anyhow::Result;
@@ -6,7 +6,7 @@ use mooncake_testbed::{Testbed, nemesis::wait_settled, testbed::master_host};
 use mooncake_testing::eventually;
 use std::{array, time::Duration};
 
-/// The masters, with the leader first.
+/// Returns the indices of the masters, with the leader first.
 async fn roles<const N: usize>(bed: &mut Testbed) -> Result<[usize; N]> {
     whole(bed).await?;
     let leader = bed.cluster.leader().await?;
@@ -14,7 +14,7 @@ async fn roles<const N: usize>(bed: &mut Testbed) -> Result<[usize; N]> {
 }
 
 #[tokio::test]
-async fn leader_of_five_without_a_quorum_holds_neither_elections_nor_requests() -> Result<()> {
+async fn leader_of_five_without_a_quorum_blocks_neither_elections_nor_requests() -> Result<()> {
     let mut bed = masters_only(|options| options.masters = 5).await?;
     let [old, down, middle, left, right] = roles(&mut bed).await?;
     bed.cluster.masters[down].kill();
@@ -47,7 +47,7 @@ async fn leader_of_five_without_a_quorum_holds_neither_elections_nor_requests() 
 }
 
 #[tokio::test]
-async fn cut_link_between_followers_is_named_and_costs_the_tolerance() -> Result<()> {
+async fn cut_link_between_followers_is_reported_and_lowers_the_failure_tolerance() -> Result<()> {
     let mut bed = masters_only(calm).await?;
     let [leader, left, right] = roles(&mut bed).await?;
     bed.network.cut_both(&master_host(left), &master_host(right))?;
@@ -66,7 +66,7 @@ async fn cut_link_between_followers_is_named_and_costs_the_tolerance() -> Result
 }
 
 #[tokio::test]
-async fn transfer_under_writes_waits_for_slow_disks() -> Result<()> {
+async fn leadership_transfer_under_writes_waits_for_slow_disks() -> Result<()> {
     let mut bed = with_slow_disks(|_| {}).await?;
     let [leader, target, other] = roles(&mut bed).await?;
     for (master, ms) in [(leader, 150), (target, 300), (other, 150)] {
@@ -163,7 +163,7 @@ async fn leader_whose_large_packets_are_dropped_steps_down() -> Result<()> {
 }
 
 #[tokio::test]
-async fn master_that_accepts_no_new_connections_costs_the_tolerance() -> Result<()> {
+async fn master_that_accepts_no_new_connections_lowers_the_failure_tolerance() -> Result<()> {
     let mut bed = masters_only(calm).await?;
     let [leader, follower, _] = roles(&mut bed).await?;
     wait_tolerance(&bed, leader, 1).await?;

@@ -1,4 +1,5 @@
-//! With one sick process, a new job completes through the load balancer, and operators see what is wrong.
+//! While one process is sick (running, but not working properly), a new job still completes through the load balancer,
+//! and operators see what is wrong.
 
 use super::{leader_among, probe, whole, write};
 use anyhow::Result;
@@ -14,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Returns the testbed and the folder that it serves.
+/// Returns the testbed and the directory that it serves.
 async fn start() -> Result<(Testbed, PathBuf)> {
     let timers = ClusterOptions {
         raft_timers_ms: Some([100, 400, 800]),
@@ -85,7 +86,7 @@ async fn jobs_complete_during_every_sickness_and_none_is_lost() -> Result<()> {
     for &(sickness, patient) in &faults {
         let term = whole(&mut bed).await?;
         let sick = sickness.inject(&mut bed, patient).await?;
-        // A blocked log does not even stop the process that has it.
+        // Blocked log output does not even stall the affected process.
         let is_harmless = sickness == BlockedLog;
         bed.complete_new_job(&models, &sickness.name(patient), is_harmless.into())
             .await?;
@@ -103,7 +104,7 @@ async fn jobs_complete_during_every_sickness_and_none_is_lost() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_resignation_excludes_the_best_reached_master_only_if_it_took_over_as_such() -> Result<()> {
+async fn resignation_bars_the_best_reached_master_only_if_it_led_for_that_reason() -> Result<()> {
     let (mut bed, models) = start().await?;
     for master in [0, 1, 2] {
         whole(&mut bed).await?;
@@ -126,7 +127,8 @@ async fn a_resignation_excludes_the_best_reached_master_only_if_it_took_over_as_
 }
 
 /// Waits until the leader knows of a node that reaches only another master. It then decides on every tick whether to
-/// transfer leadership, and does so after 10 s. Staying causes no event, so this watches the term for twice as long.
+/// transfer leadership, and does so after 10 s. A decision to stay causes no event, so this watches the term for twice
+/// as long.
 async fn assert_leader_stays_despite_cut_off_node(bed: &mut Testbed, term: u64) -> Result<()> {
     let leader = bed.cluster.leader().await?;
     let mut known_since = None;
@@ -161,7 +163,7 @@ async fn leadership_moves_once_to_the_master_that_clearly_more_nodes_reach() -> 
     .await?;
     let (term, leader) = (whole(&mut bed).await?, bed.cluster.leader().await?);
     bed.network.cut(&client_host(0), &master_host(leader))?;
-    // One node in six is no reason to transfer leadership.
+    // One cut-off node out of six is no reason to transfer leadership.
     assert_leader_stays_despite_cut_off_node(&mut bed, term).await?;
     for command in [&["cluster", "status"][..], &["nodes"], &["doctor"]] {
         let (_, out, err) = bed.cluster.ctl(&[(leader + 1) % 3], command).await?;

@@ -10,7 +10,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Longer than the leader waits for a quorum (1 s), for an append (2 s), and than the election timeout.
+/// The delay of each sync. It exceeds the leader's wait for a quorum (1 s) and for an append (2 s), and the election
+/// timeout.
 const SYNC: Duration = Duration::from_millis(2100);
 
 /// Returns the testbed and its leader.
@@ -129,7 +130,7 @@ async fn hung_disks_and_isolation_still_cost_the_quorum() -> Result<()> {
     delays.iter().try_for_each(std::fs::remove_file)?;
     whole(&mut bed).await?;
 
-    // Cut off in the middle of the followers' sync.
+    // Isolate the leader while the followers are in the middle of a sync.
     let leader = bed.cluster.leader().await?;
     let delays = delay(&bed, leader, SYNC)?;
     let unfinished = tokio::time::timeout(SYNC / 8, write(&bed, leader, "cut")).await;

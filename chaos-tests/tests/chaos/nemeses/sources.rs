@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
 const BYTES: u64 = 8 << 20;
-/// An honest source needs less than a tenth of it for everything.
+/// How long a test watches a source to be sure that it has stalled. A healthy source sends everything in a tenth of
+/// this time.
 const STANDS_STILL: Duration = Duration::from_secs(1);
 
 async fn bed() -> Result<(Testbed, tempfile::TempDir)> {
@@ -25,7 +26,7 @@ async fn bed() -> Result<(Testbed, tempfile::TempDir)> {
     Ok((bed, folder))
 }
 
-/// A job of a new model; (its request, the model).
+/// Creates a new model, and returns a job request for it and the model.
 fn job(bed: &Testbed, folder: &tempfile::TempDir, id: &str, attempts: u64) -> Result<(Value, Model)> {
     let model = Model::create(&folder.path().join(id), id, &[("a.bin", BYTES)])?;
     let node = bed.cluster.nodes[0].as_str();
@@ -51,7 +52,7 @@ async fn ends(bed: &mut Testbed, id: &str, status: &str, model: &Model) -> Resul
     Ok(ended)
 }
 
-/// A job of a new model from its first byte to its end under one behaviour of the source; its last snapshot.
+/// Runs a job for a new model from start to end under one behavior of the source. Returns the job's final status.
 async fn throughout(
     bed: &mut Testbed,
     folder: &tempfile::TempDir,
@@ -69,7 +70,7 @@ async fn throughout(
 }
 
 #[tokio::test]
-async fn a_source_that_is_out_of_order_or_stalls_is_waited_for() -> Result<()> {
+async fn job_waits_for_a_source_that_fails_temporarily_or_stalls() -> Result<()> {
     let (mut bed, folder) = bed().await?;
     let (request, model) = job(&bed, &folder, "out-of-order", 5)?;
     let fault = Nemesis::Source(Behaviour::ServerError).inject(&mut bed).await?;
@@ -104,7 +105,7 @@ async fn a_source_that_is_out_of_order_or_stalls_is_waited_for() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_source_that_has_nothing_fails_the_job_at_once() -> Result<()> {
+async fn source_that_responds_with_404_fails_the_job_immediately() -> Result<()> {
     let (mut bed, folder) = bed().await?;
     let nothing = Behaviour::NotFound;
     let ended = throughout(&mut bed, &folder, nothing, "not-there", 5, "failed").await?;
@@ -116,7 +117,7 @@ async fn a_source_that_has_nothing_fails_the_job_at_once() -> Result<()> {
 }
 
 #[tokio::test]
-async fn without_ranges_a_cut_body_begins_again() -> Result<()> {
+async fn interrupted_download_restarts_if_the_source_has_no_range_support() -> Result<()> {
     let (mut bed, folder) = bed().await?;
     let whole = Behaviour::NoRanges;
     throughout(&mut bed, &folder, whole, "whole", 5, "completed").await?;
@@ -139,22 +140,23 @@ async fn without_ranges_a_cut_body_begins_again() -> Result<()> {
 }
 
 #[tokio::test]
-async fn short_bodies_are_asked_for_again_from_where_they_ended() -> Result<()> {
+async fn truncated_responses_are_resumed_where_they_ended() -> Result<()> {
     let (mut bed, folder) = bed().await?;
     const BODY: u64 = 3 << 19;
     let short = Behaviour::Short { bytes: BODY };
-    // The source never gives more than one short body at a time, and the job ends nevertheless.
+    // The source truncates every response, and the job still completes.
     throughout(&mut bed, &folder, short, "short", 5, "completed").await?;
     let (requests, again) = (bed.source()?.requests(), bed.source()?.bytes_served_again());
     assert!(requests >= BYTES.div_ceil(BODY), "{requests} requests");
-    // Each break costs the client at most the block that it was in the middle of.
+    // After each truncation, the client fetches at most the unfinished block again.
     let refetched = "mooncake_client_refetched_bytes_total";
     let refetched = bed.cluster.client_metric(0, refetched).await?;
     assert!(
         refetched <= requests * BLOCK_BYTES,
         "{refetched} bytes came again to the client in {requests} requests"
     );
-    // The source counts what it handed to its kernel, of which a connection that breaks loses what nobody had read yet.
+    // The source counts the bytes that it passed to its kernel, including unread ones that a broken connection lost. So
+    // this bound is looser.
     assert!(
         again < BYTES,
         "{again} bytes were sent again in {requests} requests"
@@ -183,7 +185,7 @@ async fn an_object_that_changes_half_way_is_never_published() -> Result<()> {
     })
     .await?;
     let fault = Nemesis::Source(Behaviour::Changed).inject(&mut bed).await?;
-    // The rest of the open bodies is still the old object; a break makes the client ask again.
+    // Open responses still deliver the old object. Restart the client, so that it sends new requests.
     Nemesis::KillClient(0)
         .inject(&mut bed)
         .await?

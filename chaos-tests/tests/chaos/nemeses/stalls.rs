@@ -1,4 +1,4 @@
-//! Masters that stand still say nothing about nodes that do not.
+//! Frozen masters must not mistake their own pause for a failure of the nodes.
 
 use super::whole;
 use anyhow::{Context, Result};
@@ -7,17 +7,17 @@ use mooncake_testing::eventually;
 use serde_json::Value;
 use std::{collections::BTreeMap, time::Duration};
 
-/// As shipped.
+/// The default grace period of a silent node.
 const DEFAULT_GRACE: Duration = Duration::from_secs(30);
-/// Set by flag, so that a freeze can be longer than all that makes a node `down`.
+/// A short grace period, so that a freeze can outlast every timeout that marks a node `down`.
 const GRACE_S: u64 = 1;
-/// Longer than a new leader's reconnect window (5 s) and the grace together.
+/// Longer than a new leader's reconnect window (5 s) and the grace period together.
 const FREEZE: Duration = Duration::from_secs(7);
-/// After the thaw, until whoever would draw a wrong conclusion has drawn it: longer than a session may be silent (3 s),
-/// and the grace.
+/// How long to wait after the thaw for a master to misjudge a node. It exceeds the session timeout (3 s) and the grace
+/// period.
 const AFTER: Duration = Duration::from_secs(5);
 
-/// Status of each node and since when, by what master `i` knows. `since` moves with every change of the status.
+/// Returns each node's status and `since` time, as master `i` knows them. `since` changes with every change of status.
 async fn nodes(bed: &Testbed, i: usize) -> Result<BTreeMap<String, (String, String)>> {
     let url = format!("{}/api/v1/nodes?consistency=stale", bed.cluster.endpoints[i]);
     let answer: Value = bed
@@ -47,7 +47,7 @@ async fn bed(master_args: Vec<String>) -> Result<Testbed> {
     .await
 }
 
-/// Freezes and thaws `who`; no master may think anything new of any node.
+/// Freezes and thaws `who`, and checks that no master has changed the status of any node.
 async fn says_nothing(bed: &mut Testbed, who: Who, freeze: Duration) -> Result<()> {
     whole(bed).await?;
     let before = nodes(bed, 0).await?;

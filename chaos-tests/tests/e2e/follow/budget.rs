@@ -2,7 +2,7 @@
 
 use super::{order::Engines, rollouts::begin_loads, *};
 
-/// How long a rollout gets to take an engine that it should leave alone.
+/// How long a test waits to see that a rollout does not reload an engine.
 const QUIET: Duration = Duration::from_secs(3);
 
 impl Engines {
@@ -22,7 +22,7 @@ impl Engines {
 }
 
 #[tokio::test]
-async fn a_dead_engine_uses_the_budget_under_later_versions_and_leaders_until_it_is_forgiven() -> Result<()> {
+async fn dead_engine_uses_the_budget_across_versions_and_leaders_until_forgiven() -> Result<()> {
     let mut engines = Engines::start_with(3, 3, "1", &["--min-healthy=2s"]).await?;
     engines.fleet.next_version(BYTES, "").await?;
     engines.fleet.prints("pin get chat", "keeping its turn").await?;
@@ -135,7 +135,7 @@ async fn an_engine_keeps_its_turn_until_it_passes_its_health_check() -> Result<(
     tokio::time::sleep(QUIET).await;
     assert_eq!(engines.reloaded(), 1);
     engines.fleet.prints("pin list", "2/3 serving").await?;
-    // It was only busy.
+    // The engine was only busy, and now passes its health check.
     engines
         .mocks
         .iter()
@@ -144,7 +144,7 @@ async fn an_engine_keeps_its_turn_until_it_passes_its_health_check() -> Result<(
 }
 
 #[tokio::test]
-async fn a_push_and_a_rollback_reach_an_engine_that_has_yet_to_pass_its_check() -> Result<()> {
+async fn push_and_rollback_reach_an_engine_that_has_not_passed_its_health_check_yet() -> Result<()> {
     let engines = Engines::start(1, 3, "1").await?;
     let fleet = &engines.fleet;
     fleet.prints("pin get chat", "\ngood ").await?;
@@ -177,7 +177,7 @@ async fn engines_that_are_unhealthy_for_other_reasons_still_take_turns() -> Resu
 }
 
 #[tokio::test]
-async fn a_version_that_wedges_an_engine_is_stopped_and_the_engine_gets_the_good_one() -> Result<()> {
+async fn version_that_makes_an_engine_unhealthy_is_stopped_and_the_good_one_reloaded() -> Result<()> {
     let engines = Engines::start(1, 3, "1").await?;
     let (fleet, good) = (&engines.fleet, engines.mocks[0].lock().weights.clone());
     fleet.prints("pin get chat", "\ngood ").await?;
@@ -270,7 +270,7 @@ async fn an_engine_that_vanished_in_its_reload_keeps_its_turn_across_a_failover_
 }
 
 #[tokio::test]
-async fn neither_a_lost_engine_nor_one_that_was_already_unavailable_holds_up_later_versions() -> Result<()> {
+async fn lost_or_already_unavailable_engines_do_not_block_later_versions() -> Result<()> {
     let mut engines = Engines::start(1, 3, "1").await?;
     let next = engines.fleet.next_version(BYTES, "--until-loaded").await?;
     engines.followers[2].kill();

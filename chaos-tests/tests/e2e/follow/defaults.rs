@@ -1,9 +1,9 @@
-//! Under default settings, no engine gets a version that has failed, and no answer comes from two versions.
+//! Under default settings, no engine gets a version that has failed, and no inference request uses two versions.
 
 use super::{order::Engines, *};
 
 #[tokio::test]
-async fn a_pin_from_the_api_has_a_limit_and_keeps_a_later_one() -> Result<()> {
+async fn pin_created_by_api_gets_the_default_reload_limit_and_updates_keep_a_set_one() -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS]).await?;
     fleet.first_version("").await?;
     let url = format!("{}/api/v1/pins", fleet.cluster.endpoints[0]);
@@ -20,7 +20,7 @@ async fn a_pin_from_the_api_has_a_limit_and_keeps_a_later_one() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_crash_seconds_after_the_load_stops_the_version_and_the_way_back_does_not_wait() -> Result<()> {
+async fn crash_soon_after_a_load_stops_the_version_and_the_rollback_does_not_wait() -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS]).await?;
     let (good, key) = (fleet.next_version(BYTES, "").await?, engine::KEY);
     let (mut mocks, mut followers) = (Vec::new(), Vec::new());
@@ -65,7 +65,7 @@ async fn a_crash_seconds_after_the_load_stops_the_version_and_the_way_back_does_
 }
 
 #[tokio::test]
-async fn a_restart_after_the_last_turn_stops_the_version() -> Result<()> {
+async fn engine_restart_after_the_last_turn_stops_the_version() -> Result<()> {
     let engines = Engines::start(1, 3, "1").await?;
     let fleet = &engines.fleet;
     fleet.prints("pin get chat", "\ngood ").await?;

@@ -20,21 +20,21 @@ pub(super) const KEY: &str = "admin-key";
 
 #[derive(Default)]
 pub(super) struct Engine {
-    /// What it was started with, or what SGLang has reloaded.
+    /// The model path that the engine was started with, or that SGLang has reloaded.
     pub(super) path: String,
-    /// The directory whose weights it has.
+    /// The directory whose weights the engine has loaded.
     pub(super) weights: String,
     pub(super) label: Option<String>,
     pub(super) adapter: Option<String>,
     /// vLLM's worker knows the adapter by this number, which a replacement in place keeps.
     pub(super) adapter_number: u32,
-    /// How many adapters it lists beside `adapter`.
+    /// How many adapters the engine lists in addition to `adapter`.
     pub(super) other_adapters: usize,
     /// vLLM's prefix cache has entries of an adapter that has been replaced.
     pub(super) is_cache_stale: bool,
     /// vLLM lacks the route that resets that cache, as it does outside its development mode.
     pub(super) lacks_cache_reset: bool,
-    /// What `/version` says.
+    /// The release that `/version` reports.
     pub(super) release: &'static str,
     pub(super) is_paused: bool,
     /// Loading this directory fails halfway.
@@ -43,7 +43,7 @@ pub(super) struct Engine {
     pub(super) always_breaks: bool,
     /// Every load is refused before it writes anything.
     pub(super) cannot_reload: bool,
-    /// It fails its health check while it has the weights in this directory.
+    /// The engine fails its health check while it has loaded the weights in this directory.
     pub(super) unhealthy_with: Option<String>,
     pub(super) load_time: Duration,
     /// No load ends while this is set.
@@ -58,7 +58,7 @@ pub(super) struct Engine {
     pub(super) never_drains: bool,
     /// The paths of the POST requests.
     pub(super) calls: Vec<String>,
-    /// Cancel it to close the port, as a crash does.
+    /// Canceling this token closes the port, as a crash does.
     pub(super) crash: CancellationToken,
 }
 
@@ -76,7 +76,7 @@ impl Connected<IncomingStream<'_, TcpListener>> for Connection {
     }
 }
 
-/// Returns its URL too.
+/// Starts a mock engine that has loaded `path`. Returns its state and its URL.
 pub(super) async fn start(path: &str) -> Result<(Shared, String)> {
     let engine = Shared::default();
     engine.lock().restart(path);
@@ -157,7 +157,7 @@ async fn respond(
     headers: HeaderMap,
     body: String,
 ) -> (StatusCode, Json<Value>) {
-    // `follow` takes this status for a lost request.
+    // `follow` treats this status as a lost request.
     if *connection.is_closing.lock() {
         return (StatusCode::BAD_GATEWAY, Json(Value::Null));
     }

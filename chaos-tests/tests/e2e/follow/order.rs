@@ -13,7 +13,7 @@ impl Engines {
         Self::start_with(masters, count, limit, &[]).await
     }
 
-    /// `flags` are for each `follow`.
+    /// Starts `count` mock engines, each with a `follow` that gets `flags`.
     pub(super) async fn start_with(
         masters: usize,
         count: usize,
@@ -107,7 +107,7 @@ impl Engines {
 }
 
 #[tokio::test]
-async fn eighteen_of_twenty_serve_across_a_failover_and_a_bad_version_reaches_two() -> Result<()> {
+async fn eighteen_of_twenty_engines_serve_across_a_failover_and_a_bad_version_hits_two() -> Result<()> {
     let mut engines = Engines::start(3, 20, "10%").await?;
     let mut push = engines.fleet.background(
         "push",
@@ -120,7 +120,7 @@ async fn eighteen_of_twenty_serve_across_a_failover_and_a_bad_version_reaches_tw
     let leader = engines.fleet.cluster.leader().await?;
     engines.fleet.cluster.masters[leader].kill();
     while engines.count(|it| it.weights == it.path || it.is_paused) > 0 {
-        // All are locked together, so that this is one instant.
+        // Lock all mocks together, so that the count describes one instant.
         let mocks = Vec::from_iter(engines.mocks.iter().map(|mock| mock.lock()));
         assert!(mocks.iter().filter(|mock| !mock.is_paused).count() >= 18);
         drop(mocks);
@@ -139,7 +139,7 @@ async fn eighteen_of_twenty_serve_across_a_failover_and_a_bad_version_reaches_tw
     fleet
         .fails("pin promote chat --until-loaded", 1, "out of memory")
         .await?;
-    // Longer than an engine waits before it tries again.
+    // Wait longer than the delay after which an engine would retry.
     tokio::time::sleep(Duration::from_secs(8)).await;
     assert!((1..=2).contains(&engines.count(|it| it.loads.iter().any(|load| load.2 == bad))));
     assert_eq!(engines.count(|it| it.weights == good && !it.is_paused), 20);
@@ -292,7 +292,7 @@ async fn until_loaded_waits_for_the_engines_of_a_restarted_node_but_not_for_a_st
     engines.mocks[0].lock().blocks_loads = false;
     engines.fleet.until("pins/chat", "/engines/0/count", 2).await?;
     engines.followers[1].terminate(JOB).await?;
-    // Without its last report, the engine would stay listed for two more intervals at least.
+    // Without the final report of its `follow`, the engine would stay listed for at least two more intervals.
     let unlisted = engines.fleet.until("pins/chat", "/engines/0/count", 1);
     tokio::time::timeout(mooncake_proto::api::ENGINE_REPORT_INTERVAL, unlisted).await??;
     engines.fleet.ok(&engines.push("--until-loaded")?).await.map(drop)
@@ -354,7 +354,7 @@ async fn a_stop_is_explained_and_can_be_lifted_after_an_engine_was_out_of_servic
 }
 
 #[tokio::test]
-async fn a_broken_engine_goes_last_and_does_not_discredit_a_version() -> Result<()> {
+async fn broken_engine_reloads_last_and_does_not_get_a_version_rejected() -> Result<()> {
     let engines = Engines::start(1, 3, "1").await?;
     let Engines { fleet, mocks, .. } = &engines;
     mocks[0].lock().cannot_reload = true;
@@ -395,7 +395,7 @@ async fn a_broken_engine_goes_last_and_does_not_discredit_a_version() -> Result<
 }
 
 #[tokio::test]
-async fn an_engine_that_met_a_bad_version_gets_a_turn_although_pushes_outpace_the_fleet() -> Result<()> {
+async fn engine_that_failed_a_bad_version_gets_a_turn_although_pushes_outpace_reloads() -> Result<()> {
     let engines = Engines::start(1, 3, "1").await?;
     let Engines { fleet, mocks, .. } = &engines;
     engines.hold_bad_version().await?;
@@ -405,7 +405,7 @@ async fn an_engine_that_met_a_bad_version_gets_a_turn_although_pushes_outpace_th
     let unlucky = mocks.iter().position(|mock| !mock.lock().loads.is_empty());
     let unlucky = unlucky.expect("an engine tried it");
 
-    // Each version lasts for one load.
+    // Each version is replaced after one engine has loaded it.
     let (mut order, mut loads) = (Vec::<usize>::new(), engines.loads());
     engines.block_loads(true);
     while !order.contains(&unlucky) {

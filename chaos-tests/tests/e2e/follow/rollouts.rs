@@ -3,7 +3,8 @@
 use super::{order::Engines, *};
 
 impl Fleet {
-    /// Waits until an engine that starts on the node gets the version in this directory of node 0, by pin and by name.
+    /// Waits until the node resolves both the pin and the model's name to the version that node 0 has in `directory`.
+    /// That is the version that a starting engine gets.
     async fn gives(&self, node: usize, directory: &str) -> Result<()> {
         let (root, version) = (
             self.cluster.roots[node].display(),
@@ -90,7 +91,7 @@ async fn a_new_pin_reloads_a_quarter_of_its_engines_at_a_time() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_scale_down_abandons_a_turn_but_a_supervisor_that_stops_a_crashed_engine_does_not() -> Result<()> {
+async fn scale_down_abandons_a_turn_but_stopping_a_crashed_engine_stops_the_rollout() -> Result<()> {
     for has_crashed in [false, true] {
         let mut engines = Engines::start_with(1, 2, "1", &["--min-healthy=1h"]).await?;
         engines.block_loads(!has_crashed);
@@ -108,7 +109,7 @@ async fn a_scale_down_abandons_a_turn_but_a_supervisor_that_stops_a_crashed_engi
                 .await?;
             assert_eq!(engines.count(|it| !it.loads.is_empty()), 1);
         } else {
-            // The engine gets its signal too, and fails the load a moment later.
+            // The engine is terminated too, so its load fails a moment later.
             let fail_load = async {
                 tokio::time::sleep(Duration::from_secs(2)).await;
                 let mut mock = mock.lock();
@@ -151,14 +152,14 @@ async fn a_rollback_after_unfinished_rollouts_returns_to_a_recent_version() -> R
 }
 
 #[tokio::test]
-async fn an_engine_that_crashes_just_before_its_turn_stops_nothing() -> Result<()> {
+async fn engine_crash_just_before_its_turn_does_not_stop_the_rollout() -> Result<()> {
     let mut engines = Engines::start(1, 2, "1").await?;
     let old = engines.mocks[0].lock().weights.clone();
     engines.block_loads(true);
     let next = engines.fleet.next_version(BYTES, "").await?;
     let queued = 1 - begin_loads(&engines.mocks, 1).await?[0];
     engines.until_queued(1).await?;
-    // It gets the slot before its `follow` has noticed the crash.
+    // The engine gets the slot before its `follow` has noticed the crash.
     engines.followers[queued].freeze()?;
     engines.mocks[queued].lock().crash.cancel();
     engines.block_loads(false);
@@ -179,7 +180,7 @@ async fn an_engine_that_crashes_just_before_its_turn_stops_nothing() -> Result<(
 }
 
 #[tokio::test]
-async fn a_scale_down_that_stops_reloaded_engines_before_their_follow_stops_nothing() -> Result<()> {
+async fn scale_down_that_stops_engines_before_their_follow_does_not_stop_the_rollout() -> Result<()> {
     let mut engines = Engines::start(1, 4, "1").await?;
     engines.block_loads(true);
     engines.fleet.next_version(BYTES, "").await?;
@@ -237,7 +238,7 @@ async fn a_new_node_fetches_the_good_version_before_the_rejected_one() -> Result
 }
 
 #[tokio::test]
-async fn a_pin_without_a_link_does_not_stand_for_a_model_of_its_name() -> Result<()> {
+async fn wait_for_a_pin_without_a_link_does_not_return_a_model_of_the_same_name() -> Result<()> {
     let mut fleet = Fleet::start(&[ACCEPTS]).await?;
     let current = fleet.next_version(BYTES, "").await?;
     let held = fleet.next_version(BYTES, "--hold").await?;
@@ -294,7 +295,7 @@ async fn the_good_version_outlasts_keep_and_the_engines_until_it_is_released() -
 }
 
 #[tokio::test]
-async fn a_rollback_waits_for_a_running_load_and_passes_a_hung_and_a_broken_engine() -> Result<()> {
+async fn rollback_waits_for_a_running_load_but_skips_hung_and_broken_engines() -> Result<()> {
     let engines = Engines::start_with(1, 3, "1", &["--load-timeout=15s"]).await?;
     let Engines { fleet, mocks, .. } = &engines;
     let good = mocks[0].lock().weights.clone();
@@ -362,7 +363,7 @@ async fn an_engine_reloads_if_its_node_caught_up_before_its_follow_returned() ->
 }
 
 #[tokio::test]
-async fn a_pin_that_names_itself_keeps_its_held_update() -> Result<()> {
+async fn pin_whose_source_is_itself_keeps_its_held_update() -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS]).await?;
     fleet.next_version(BYTES, "").await?;
     let held = fleet.next_version(BYTES, "--hold").await?;

@@ -76,7 +76,7 @@ async fn older_release_replaces_an_adapter_only_if_its_cache_can_be_reset() -> R
     fleet.shows("loaded", &v2).await?;
     assert!(!engine.lock().is_cache_stale);
 
-    // As a `follow` leaves it that is killed between the load and the reset.
+    // Imitate a `follow` that was killed between the load and the cache reset.
     follow.kill();
     engine.lock().is_cache_stale = true;
     follow.start()?;

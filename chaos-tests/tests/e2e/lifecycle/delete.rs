@@ -71,7 +71,7 @@ async fn deletion_is_refused_while_a_job_needs_the_copy() -> Result<()> {
 }
 
 #[tokio::test]
-async fn deletion_stays_inside_the_model() -> Result<()> {
+async fn deletion_removes_nothing_outside_the_models_directory() -> Result<()> {
     let mut bed = Bed::staged(ClusterOptions::calm(), &[0, 1, 2]).await?;
     let outside = tempfile::tempdir()?;
     fs::write(outside.path().join("precious"), "data")?;

@@ -44,7 +44,7 @@ async fn a_job_restores_whatever_happened_to_a_copy() -> Result<()> {
     }
     assert_eq!(fs::read(outside.path().join("vocab.txt"))?, b"not ours");
 
-    // A new leader hears the old task's success again, which must not count.
+    // The node reports the old task's success again to a new leader, which must ignore it.
     fs::remove_dir_all(&folder)?;
     bed.kill_leader().await?;
     bed.distribute("after-failover", &[1]).await?;
@@ -151,7 +151,7 @@ async fn a_copy_that_cannot_be_repaired_stays_in_place_and_is_not_staged() -> Re
 }
 
 #[tokio::test]
-async fn reuse_says_that_another_source_was_not_read() -> Result<()> {
+async fn job_that_reuses_a_copy_warns_that_its_different_source_was_not_read() -> Result<()> {
     let mut bed = Bed::staged(ClusterOptions::calm(), &[0]).await?;
     assert!(!has_warning(
         &bed.distribute("same", &[1]).await?,

@@ -46,7 +46,7 @@ async fn a_drained_node_hands_over_its_only_copies_and_can_be_removed() -> Resul
 }
 
 #[tokio::test]
-async fn a_clone_does_not_take_the_id_of_a_running_node() -> Result<()> {
+async fn cloned_machine_cannot_take_the_id_of_a_running_node() -> Result<()> {
     let mut bed = Bed::staged(ClusterOptions::calm(), &[0]).await?;
     let (root, id) = (bed.cluster.dir().join("clone"), bed.cluster.nodes[0].clone());
     assert!(

@@ -4,7 +4,7 @@ use super::*;
 
 const JOBS: &str = "model-distribution/jobs";
 
-/// Only node 2 has the label `pool=a`, and only nodes 0 and 1 may read the source.
+/// Starts a cluster in which only node 2 has the label `pool=a`, and only nodes 0 and 1 may read the source.
 async fn start() -> Result<Bed> {
     let options = ClusterOptions {
         master_args: strings(&["--node-grace-s", "3"]),
@@ -100,7 +100,7 @@ async fn a_chosen_seed_that_dies_is_replaced() -> Result<()> {
 async fn several_seeds_share_the_download_and_survive_the_death_of_one() -> Result<()> {
     let mut bed = start().await?;
     for (job, victim) in [("extra-seed-dies", 1), ("main-seed-dies", 0)] {
-        // Other content each time, so that nothing is copied locally.
+        // Change the content each time, so that nothing is copied locally.
         flip(&bed.model.folder.join("weights.bin"), victim as u64)?;
         bed.model.id = job.into();
         let mut request = bed.request(job, 0, &[0, 1, 2])?;

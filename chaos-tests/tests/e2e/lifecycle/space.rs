@@ -1,4 +1,4 @@
-//! The store's size limit, and what gives way to a new model.
+//! The store's size limit, and what is deleted to make space for a new model.
 
 use super::*;
 use mooncake_testbed::{Model, disk::Disk};
@@ -19,7 +19,7 @@ impl Bed {
 }
 
 #[tokio::test]
-async fn quarantine_and_canceled_staging_give_way() -> Result<()> {
+async fn quarantine_and_canceled_staging_are_deleted_to_make_space() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let disk = Disk::create(dir.path(), "disk", 32 * MIB)?;
     let options = ClusterOptions {
@@ -69,7 +69,7 @@ async fn eviction_takes_the_least_recently_used_model_that_is_safe_to_take() -> 
     bed.restart_with(1, &["--evict"]).await?;
     let _open = File::open(bed.folder_of("open", 1).join("config.json"))?;
     let weights = File::open(bed.folder_of("mapped", 1).join("weights.bin"))?;
-    // SAFETY: the kernel chooses the address, and the mapping is never accessed.
+    // SAFETY: `weights` is open, the kernel chooses an unused address, and the mapping is never accessed.
     let mapping = unsafe {
         libc::mmap(
             std::ptr::null_mut(),
@@ -107,7 +107,7 @@ async fn eviction_takes_the_least_recently_used_model_that_is_safe_to_take() -> 
 }
 
 #[tokio::test]
-async fn a_revision_moves_only_the_files_that_changed() -> Result<()> {
+async fn new_revision_transfers_only_the_files_that_changed() -> Result<()> {
     let files = [("shared.bin", 9 * MIB), ("head.bin", MIB)];
     let mut bed = Bed::start("v1", &files, None).await?;
     bed.distribute("v1", &[0, 1, 2]).await?;

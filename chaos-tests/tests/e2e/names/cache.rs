@@ -1,4 +1,4 @@
-//! The hub cache beside a library that writes to it.
+//! The hub cache, while `huggingface_hub` also writes to it.
 
 use super::*;
 use std::os::unix::fs::symlink;
@@ -26,7 +26,7 @@ async fn the_cache_completes_what_the_library_began_and_leaves_its_files() -> Re
     hubs.fleet.ok("distribute hf://Org/m --all --watch").await?;
     let weights = hubs.cached(0, "main", "model.safetensors", &commit).await?;
     assert!(!hidden.iter().any(|path| path.exists()));
-    // What the library would create on a read-only mount.
+    // The node creates the lock directory, which the library cannot create on a read-only mount.
     let locks = cache.with_file_name(".locks/models--Org--m");
     eventually("the locks have a directory", async || {
         Ok(locks.is_dir().then_some(()))
@@ -54,13 +54,13 @@ async fn deleting_from_the_cache_reaches_no_staged_file() -> Result<()> {
         .cluster
         .client_metric(0, "mooncake_client_reread_bytes_total");
     assert_eq!(reread.await?, 0, "a link is no reason to read the file");
-    // As `delete_revisions` does in `huggingface_hub` 0.x.
+    // Delete the snapshot as `delete_revisions` does in `huggingface_hub` 0.x.
     fs::remove_file(weights.canonicalize()?)?;
     fs::remove_dir_all(weights.parent().unwrap())?;
     hubs.download(0, "main", "model.safetensors", &commit).await?;
     hubs.cached(0, "main", "model.safetensors", &commit).await?;
 
-    // An earlier release linked the whole snapshot.
+    // Imitate an earlier release, which made the cache's whole snapshot directory a link.
     hubs.fleet.cluster.clients[0].kill();
     let (staged, snapshot) = (hubs.fleet.link(0).canonicalize()?, weights.parent().unwrap());
     fs::remove_dir_all(hubs.cache(0))?;

@@ -21,7 +21,7 @@ async fn xet_hash(file: &Path) -> Result<String> {
 }
 
 impl Hubs {
-    /// Moves `name` to a commit of 64 times this digit, which has one small file.
+    /// Moves `name` to a new commit with one small file. The commit's id is `digit`, repeated 64 times.
     fn push_sha256(&self, name: &str, digit: &str) -> String {
         let (commit, files) = (digit.repeat(64), [("config.json".into(), digit.into())]);
         self.upstream.lock().push_files(name, &commit, files.into());
@@ -90,7 +90,7 @@ async fn transformers_loads_each_new_format_from_the_endpoint_and_the_cache() ->
 }
 
 #[tokio::test]
-async fn long_commit_works_in_locks_subsets_and_pulls() -> Result<()> {
+async fn sha256_commit_id_works_in_locks_subsets_and_pulls() -> Result<()> {
     let hubs = Hubs::start(1, &["", PULLS]).await?;
     let (fleet, old) = (&hubs.fleet, hubs.push_sha256("main", "1"));
     fleet.ok("pin create chat hf://Org/m --to=n0:1 --watch").await?;

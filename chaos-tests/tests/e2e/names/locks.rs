@@ -1,4 +1,4 @@
-//! A lock belongs to the source that it was exported with.
+//! A lock in a pin file applies only to the source that it was exported with.
 
 use super::*;
 use std::fs;
@@ -33,7 +33,7 @@ async fn a_lock_never_gives_its_commit_to_another_tag() -> Result<()> {
         );
     }
 
-    // The tag moves. A lock of 0.7.0 holds only while the cluster has that version from this source.
+    // Move the tag. A lock that 0.7.0 exported applies only while the cluster has that version from this source.
     hubs.push("v1", MODEL);
     let (code, notes) = apply(bare("canary", "v1")).await?;
     assert!(code == 0 && notes.contains("pin export` again"), "{notes}");

@@ -1,4 +1,4 @@
-//! A control plane's manifests for a hub's commit, beside the hub's own listing.
+//! Manifests that a control plane writes for a hub's commit, combined with the hub's own listing of that commit.
 
 use super::*;
 use crate::bed::JOB;
@@ -137,7 +137,7 @@ async fn pull_through_completes_a_manifest_that_has_only_some_files_of_its_commi
         assert!(absent.status() == 404 && absent.headers()["x-repo-commit"] == commit);
     }
 
-    // Without the hub, the staged files are served, and no other is called absent for good.
+    // While the hub is down, staged files are served, and no other file is reported as permanently absent.
     let commit = hubs.push("main", &format!("{MODEL} tokenizer.json"));
     hubs.complete(&hubs.request(&commit, MODEL, &hubs.mirror(&commit)))
         .await?;
@@ -151,7 +151,7 @@ async fn pull_through_completes_a_manifest_that_has_only_some_files_of_its_commi
 }
 
 #[tokio::test]
-async fn hub_source_gets_a_subsets_name_beside_a_manifest_with_fewer_files() -> Result<()> {
+async fn hub_source_gets_a_subset_revision_if_a_smaller_manifest_has_its_commit() -> Result<()> {
     let mut hubs = Hubs::start(1, &[""]).await?;
     let commit = hubs.push("main", "config.json generation_config.json model.safetensors");
     let request = hubs.request(&commit, MODEL, &hubs.mirror(&commit));
@@ -171,7 +171,7 @@ async fn hub_source_gets_a_subsets_name_beside_a_manifest_with_fewer_files() -> 
     let own = fleet.cluster.placement(&job, 0)["local_path"].as_str().unwrap();
     assert_eq!(fs::read_dir(own)?.count(), 2);
 
-    // The pin has no reason for a rollout once the caller's version has gone.
+    // Deleting the caller's version must not cause a rollout of the pin.
     fleet
         .ok(&format!("models delete Org/m@{commit} --all --yes"))
         .await?;

@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn only_the_listed_source_and_options_of_an_available_commit_need_no_hub() -> Result<()> {
+async fn request_needs_no_hub_only_for_a_staged_commit_with_the_same_source_and_options() -> Result<()> {
     let mut hubs = Hubs::start(1, &["", ""]).await?;
     let commit = hubs.push("main", MODEL);
     hubs.fleet.ok("distribute hf://Org/m --to=n0:1 --watch").await?;

@@ -1,4 +1,4 @@
-//! No part of a model passes for the whole.
+//! A part of a model is never mistaken for the whole model.
 
 use super::*;
 use crate::fleet::Version;
@@ -29,7 +29,8 @@ impl Hubs {
     }
 }
 
-/// A node's record of its activity can still show a finished download for a moment, so this retries.
+/// Waits until `mooncakectl wait` fails with this cause. It retries, because a node can still report a finished
+/// download as running for a moment.
 async fn wait_fails(hubs: &Hubs, cause: &str) -> Result<()> {
     eventually(cause, async || {
         Ok(hubs.fleet.fails(&hubs.wait(0, REPO), 1, cause).await.ok())
@@ -38,7 +39,7 @@ async fn wait_fails(hubs: &Hubs, cause: &str) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_pipeline_counts_only_with_all_of_its_components_and_then_has_one_directory() -> Result<()> {
+async fn pipeline_is_ready_only_with_all_components_and_then_has_one_directory() -> Result<()> {
     let mut hubs = Hubs::start(1, &[&format!("{PULLS} --evict")]).await?;
     let weights = ["unet/model.safetensors", "vae/model.safetensors"];
     let index = json!({"unet": ["diffusers", "UNet"], "vae": ["diffusers", "Vae"]});
@@ -95,7 +96,7 @@ async fn a_pipeline_counts_only_with_all_of_its_components_and_then_has_one_dire
 }
 
 #[tokio::test]
-async fn shards_with_any_names_come_together_and_voices_do_not_multiply_the_small_files() -> Result<()> {
+async fn shards_of_any_name_are_pulled_together_and_small_files_are_not_duplicated() -> Result<()> {
     let hubs = Hubs::start(1, &[PULLS]).await?;
     let shards = ["layers-0.safetensors", "outside.safetensors"];
     let index = json!({"weight_map": {"a": shards[0], "b": shards[1]}});
@@ -176,7 +177,7 @@ async fn the_hub_cache_gives_external_onnx_data_no_second_link() -> Result<()> {
 }
 
 #[tokio::test]
-async fn commands_say_what_a_model_is_and_what_it_lacks() -> Result<()> {
+async fn commands_show_the_kind_of_a_model_and_its_missing_files() -> Result<()> {
     let hubs = Hubs::start(1, &[""]).await?;
     let header =
         json!({"w": {"dtype": "BF16", "shape": [1000, 1500], "data_offsets": [0, 3_000_000]}}).to_string();
@@ -226,7 +227,7 @@ async fn commands_say_what_a_model_is_and_what_it_lacks() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_broken_version_takes_neither_the_name_nor_a_pin() -> Result<()> {
+async fn broken_version_moves_neither_the_models_name_nor_a_pin() -> Result<()> {
     let hubs = Hubs::start(1, &[""]).await?;
     let (fleet, whole) = (&hubs.fleet, hubs.push("main", MODEL));
     fleet.ok("pin create chat hf://Org/m --all --watch").await?;
@@ -280,7 +281,7 @@ async fn a_broken_version_takes_neither_the_name_nor_a_pin() -> Result<()> {
 }
 
 #[tokio::test]
-async fn an_upload_that_has_not_reached_its_index_does_not_update_a_pin() -> Result<()> {
+async fn upload_that_lacks_its_index_so_far_does_not_update_a_pin() -> Result<()> {
     let hubs = Hubs::start(1, &[""]).await?;
     let shard = "model-00001-of-00001.safetensors";
     let index = json!({"weight_map": {"a": shard}});

@@ -1,4 +1,4 @@
-//! `models prune`.
+//! Tests of `models prune`.
 
 use super::*;
 

@@ -41,7 +41,7 @@ async fn eight_nodes_share_one_quantization_and_one_main() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_shard_brings_its_series_and_questions_bring_nothing() -> Result<()> {
+async fn pulling_a_shard_fetches_its_series_and_metadata_requests_fetch_nothing() -> Result<()> {
     let mut hubs = Hubs::start(1, &[PULLS]).await?;
     let shards = ["m-00001-of-00002.safetensors", "m-00002-of-00002.safetensors"];
     let files = format!("config.json {} pytorch_model.bin", shards.join(" "));
@@ -122,7 +122,7 @@ async fn the_cluster_supplies_hub_and_local_models_while_the_hub_is_down() -> Re
 }
 
 #[tokio::test]
-async fn pulled_copies_are_a_cache_that_keeps_its_name() -> Result<()> {
+async fn pulled_copies_are_evictable_and_their_name_keeps_its_commit() -> Result<()> {
     let hubs = Hubs::start(1, &["--hub-pull-through --evict --max-store-size=3MiB"]).await?;
     let commit = hubs.push("main", "config.json a.gguf b.gguf");
     for path in ["a.gguf", "b.gguf", "a.gguf"] {
@@ -131,7 +131,7 @@ async fn pulled_copies_are_a_cache_that_keeps_its_name() -> Result<()> {
     }
     assert_eq!(hubs.upstream.lock().sent["a.gguf"], 4 << 20);
 
-    // Nothing else repairs the only copy of a cache.
+    // A damaged only copy of a pulled model is repaired only by another pull.
     let file = hubs.cached(0, "main", "a.gguf", &commit).await?;
     fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o644))?;
     fs::write(file, "damaged")?;

@@ -92,7 +92,7 @@ async fn a_node_that_the_pin_gained_after_the_backup_keeps_its_link() -> Result<
     hubs.back_up().await?;
     hubs.fleet.ok("pin update chat --all --watch").await?;
     hubs.expect_links(&commit).await?;
-    // The other node must see the pin while it still waits.
+    // The other node must receive the pin while the pin still waits for confirmation.
     hubs.fleet.cluster.clients[0].kill();
     hubs.restore().await?;
     hubs.fleet
@@ -196,7 +196,7 @@ async fn an_exported_file_confirms_its_version_and_says_so() -> Result<()> {
 }
 
 #[tokio::test]
-async fn under_a_hold_the_restore_says_what_it_cannot_guard() -> Result<()> {
+async fn restore_at_a_held_cluster_version_warns_that_it_cannot_guard_pins() -> Result<()> {
     let mut fleet = Fleet::launch(1, "--max-cluster-version=22", &[""]).await?;
     let version = fleet.version("m@1")?;
     fleet

@@ -25,7 +25,7 @@ pub(crate) struct Upstream {
     pub(crate) facts: serde_json::Map<String, Value>,
     /// The files that are only in Xet, each with its hash.
     pub(crate) xet_hashes: BTreeMap<String, String>,
-    /// `Org/other` is a former name, rather than a repository of its own with the same revisions.
+    /// Whether `Org/other` redirects as a former name. Otherwise it is a separate repository with the same revisions.
     pub(crate) redirects_other: bool,
     /// Bytes sent of each file, without the probes of a listing.
     pub(crate) sent: BTreeMap<String, usize>,

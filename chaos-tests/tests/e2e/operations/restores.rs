@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn a_backup_is_whole_and_restores_a_cluster() -> Result<()> {
+async fn backup_is_complete_and_restores_a_cluster() -> Result<()> {
     let mut bed = Bed::start_with("backup", &[("a.bin", 1 << 20)], None, one_client()).await?;
     put_job(&mut bed, "kept").await?;
     let kept = bed.cluster.wait_ended("kept", JOB).await?;
@@ -27,7 +27,7 @@ async fn a_backup_is_whole_and_restores_a_cluster() -> Result<()> {
         );
     }
 
-    // Through a follower it is the leader's; an older file is replaced.
+    // A backup requested through a follower comes from the leader, and replaces an older file.
     let saved = ctl(&bed.cluster, &[follower], &["cluster", "snapshot", "save", &path]).await?;
     assert_eq!(
         (&saved["jobs"], &saved["taken_by"]),
@@ -49,7 +49,7 @@ async fn a_backup_is_whole_and_restores_a_cluster() -> Result<()> {
         code == 0 && out.contains("is a whole backup") && out.contains("1 jobs"),
         "{out}{err}"
     );
-    // Any damage is found by all who read it.
+    // Every command that reads a backup detects damage to it.
     let damaged = bed.cluster.dir().join("damaged.mcb");
     let mut bytes = std::fs::read(&file)?;
     let middle = bytes.len() / 2;
@@ -81,7 +81,7 @@ async fn a_backup_is_whole_and_restores_a_cluster() -> Result<()> {
     let (code, _, err) = restore(&damaged, &["--initial-cluster", &member]).await?;
     assert!(code == 1 && err.contains("SHA-256"), "{err}");
 
-    // What came after the backup is lost with the cluster; what was before is there.
+    // Changes after the backup are lost with the cluster, and earlier ones are restored.
     put_job(&mut bed, "too-late").await?;
     bed.cluster.wait_ended("too-late", JOB).await?;
     bed.cluster.masters.iter_mut().for_each(|m| m.kill());
@@ -114,7 +114,7 @@ async fn a_backup_is_whole_and_restores_a_cluster() -> Result<()> {
         "{status:#}"
     );
 
-    // It grows again.
+    // The restored cluster can add masters again.
     let four = bed.cluster.add_master()?;
     bed.cluster.masters[four].start()?;
     listens(&bed.cluster, four).await?;
@@ -157,7 +157,7 @@ async fn three_masters_are_restored_side_by_side() -> Result<()> {
         let dir = bed.cluster.dir().join(format!("restored-{master}"));
         let dir = dir.display().to_string();
         let id = (master + 1).to_string();
-        // As from the shell's history.
+        // Use an outdated epoch, as a command from the shell's history would.
         let (code, _, err) = restore(&dir, &id, epoch - 7200).await?;
         assert!(code == 1 && err.contains("--force-epoch"), "{err}");
         let (code, out, err) = restore(&dir, &id, epoch).await?;
@@ -175,12 +175,12 @@ async fn three_masters_are_restored_side_by_side() -> Result<()> {
     Ok(())
 }
 
-/// The backup is of the middle of a job, and the job goes on behind it: the old life ends with tasks that the restored
-/// cluster knows under other fences, or not at all, and their nodes report them to it.
+/// The backup is taken in the middle of a job, which then continues. So the previous recovery epoch ends with tasks
+/// that the restored cluster knows under other fencing tokens, or not at all. The nodes still report those tasks.
 #[tokio::test]
-async fn a_restore_half_way_through_a_job_takes_no_report_of_the_old_life() -> Result<()> {
+async fn restore_in_mid_job_ignores_reports_from_the_previous_recovery_epoch() -> Result<()> {
     const SIZE: u64 = 24 << 20;
-    /// What the source gives before the backup, and before the old life ends.
+    /// The bytes that the source sends before the backup (`BEFORE`), and before the old cluster stops (`LATER`).
     const BEFORE: u64 = 8 << 20;
     const LATER: u64 = 16 << 20;
     let mut bed = Bed::start("half-way", &[("a.bin", SIZE)], Some(8 << 20)).await?;
@@ -194,18 +194,18 @@ async fn a_restore_half_way_through_a_job_takes_no_report_of_the_old_life() -> R
     let then = bed.cluster.job("half-way").await?;
     assert_ne!(then["status"], "completed", "{then:#}");
 
-    // Behind the backup the old life goes on: more bytes, and another job, which the backup does not know.
+    // After the backup, the old cluster transfers more bytes, and runs another job that the backup does not have.
     bed.source.hold_at(LATER);
     bed.wait_bytes("half-way", 0, BEFORE + (1 << 20)).await?;
     let unknown = tempfile::tempdir()?;
     let other = Model::create(unknown.path(), "unknown", &[("b.bin", 1 << 20)])?;
     let base = unknown.path().display().to_string();
-    // Its source may not be read: it fails.
+    // This job fails, because the node may not read its source.
     let body = other.request("unknown", &base, &bed.cluster.nodes[1], &[&bed.cluster.nodes[1]])?;
     bed.cluster.create(&body).await?;
     bed.cluster.wait_ended("unknown", JOB).await?;
     bed.cluster.masters.iter_mut().for_each(|m| m.kill());
-    // Without masters the nodes finish what they were ordered: that is what they report to whoever comes.
+    // Without masters, the nodes finish their assigned tasks. They will report those to the next leader.
     bed.source.release();
     eventually("the nodes have what they were ordered", async || {
         Ok((bed.source.bytes_served() >= SIZE && bed.source.bodies() == 0).then_some(()))
@@ -236,7 +236,8 @@ async fn a_restore_half_way_through_a_job_takes_no_report_of_the_old_life() -> R
         "{status:#}"
     );
 
-    // The nodes are ordered anew, under a fence of the new life, and say what they have: nothing is fetched twice.
+    // The nodes get new tasks with fencing tokens of the new epoch, and report what they have. Nothing is fetched
+    // twice.
     let done = bed.finish("half-way").await?;
     assert!(
         attempt(&done, &bed.cluster) >= attempt(&then, &bed.cluster),
@@ -247,10 +248,10 @@ async fn a_restore_half_way_through_a_job_takes_no_report_of_the_old_life() -> R
         served,
         "what the nodes have is not fetched again"
     );
-    // What only the old life knew came with the nodes' reports, and is not there.
+    // The nodes have reported the job that only the old cluster knew, and the restored cluster has not adopted it.
     let (code, _, err) = bed.cluster.ctl(&[0], &["jobs", "get", "unknown"]).await?;
     assert!(code == 2 && err.contains("404"), "{err}");
-    // And along the restored cluster's log: whatever was reported under another fence changed nothing.
+    // Also check the restored cluster's log: no report with another fencing token may have changed anything.
     let index = |status: &Value| status["applied_index"].as_u64().context("applied_index");
     let (begin, end) = (
         index(&status)?,
@@ -281,7 +282,7 @@ async fn a_restore_half_way_through_a_job_takes_no_report_of_the_old_life() -> R
 }
 
 #[tokio::test]
-async fn after_the_loss_of_a_quorum_one_master_goes_on_and_the_old_ones_command_nobody() -> Result<()> {
+async fn survivor_recovers_from_quorum_loss_and_nodes_ignore_the_old_masters() -> Result<()> {
     let mut bed = Bed::start("recover", &[("a.bin", 24 << 20)], Some(4 << 20)).await?;
     bed.post_to_all("recover").await?;
     bed.wait_bytes("recover", 1, 3 << 20).await?;
@@ -292,7 +293,7 @@ async fn after_the_loss_of_a_quorum_one_master_goes_on_and_the_old_ones_command_
     let status = ctl(&bed.cluster, &[survivor], &["cluster", "status"]).await?;
     let log_term = status["last_log_term"].as_u64().context("last_log_term")?;
 
-    // Half-way the majority is gone. The survivor still runs: its folder is refused.
+    // Kill the majority in mid-transfer. The survivor is still running, so `recover` refuses its data directory.
     lost.iter().for_each(|&i| bed.cluster.masters[i].kill());
     let (code, _, err) = master_command(&recover).await?;
     assert!(code == 1 && err.contains("another process has it open"), "{err}");
@@ -315,7 +316,8 @@ async fn after_the_loss_of_a_quorum_one_master_goes_on_and_the_old_ones_command_
         others.join(", ")
     );
     assert!(code == 0 && out.contains(&never), "{out}{err}");
-    // Cut off before its last step, it is refused, and its repeat still knows who the others were.
+    // If `recover` is interrupted before its last step, the master refuses to start. Running `recover` again still
+    // names the other old masters.
     let marker = bed.cluster.data_dirs[survivor].join("unfinished");
     std::fs::write(&marker, "`recover --force-new-cluster`\n1 2 3\n")?;
     bed.cluster.masters[survivor].start()?;
@@ -330,15 +332,15 @@ async fn after_the_loss_of_a_quorum_one_master_goes_on_and_the_old_ones_command_
     let epoch = status["recovery_epoch"].as_u64().context("recovery_epoch")?;
     assert!(epoch > 1_700_000_000, "{status:#}");
 
-    // The job goes on under the new epoch, and nothing is fetched twice: only requests that the new order broke off
-    // begin again, at their last whole block.
+    // The job continues under the new epoch. Only requests that the new task assignment interrupted are sent again,
+    // from their last whole block.
     let done = bed.finish("recover").await?;
     bed.assert_interrupted_requests_cost_a_block_each();
     let served = bed.source.bytes_served();
     let before = recorded_placements(&done);
 
-    // The two old masters come back. They are a majority of the old cluster, elect a leader, and know a job that
-    // is not done; the nodes know their addresses.
+    // The two old masters come back. They are a majority of the old cluster, so they elect a leader. They have an
+    // unfinished job, and the nodes know their addresses.
     for &old in &lost {
         bed.cluster.masters[old].start()?;
     }
@@ -362,7 +364,7 @@ async fn after_the_loss_of_a_quorum_one_master_goes_on_and_the_old_ones_command_
         })
         .await?;
     }
-    // A backup comes from the new cluster, unless it is asked to be stale.
+    // A backup comes from the new cluster, unless `--stale` is given.
     for (name, flags, expected) in [("new.mcb", &[][..], epoch), ("old.mcb", &["--stale"], 0)] {
         let file = bed.cluster.data_dirs[survivor]
             .with_file_name(name)
@@ -377,7 +379,8 @@ async fn after_the_loss_of_a_quorum_one_master_goes_on_and_the_old_ones_command_
             "{saved:#}"
         );
     }
-    // They call the survivor by the disk that it no longer has. Both logs say who has to go: not the survivor.
+    // The old masters address the survivor by its former disk id. The logs of both sides must say that the old masters
+    // have to stop, and not the survivor.
     let survivors_log = eventually("the survivor says who is left over", async || {
         let log = bed.cluster.masters[survivor].log();
         Ok(log
@@ -389,8 +392,8 @@ async fn after_the_loss_of_a_quorum_one_master_goes_on_and_the_old_ones_command_
         !survivors_log.contains("must come back as a new id"),
         "{survivors_log}"
     );
-    // Without the right master every node looks for another one, and refuses those that are left over; so it is
-    // after a restart of the node, too.
+    // While the recovered master is down, every node looks for another one, and refuses the old masters. That holds
+    // after a restart of the node too.
     bed.cluster.masters[survivor].kill();
     bed.cluster.clients[2].kill();
     bed.cluster.clients[2].start()?;
@@ -416,7 +419,7 @@ async fn after_the_loss_of_a_quorum_one_master_goes_on_and_the_old_ones_command_
         advice.contains("this cluster is superseded") && !advice.contains("Service Unavailable"),
         "{advice}"
     );
-    // A restart undoes that, now that no node has a session with the other cluster.
+    // Restarted old masters no longer count as superseded, because no node has a session with the new cluster now.
     for &old in &lost {
         bed.cluster.masters[old].kill();
         bed.cluster.masters[old].start()?;
@@ -436,7 +439,7 @@ async fn after_the_loss_of_a_quorum_one_master_goes_on_and_the_old_ones_command_
         .await?;
     }
 
-    // With the right one back they obey it, and nothing of the old life has changed anything.
+    // Once the recovered master is back, the nodes obey it. The old masters have changed nothing.
     for &old in &lost {
         bed.cluster.masters[old].kill();
     }

@@ -1,4 +1,4 @@
-//! The indirect ways to another team's bytes.
+//! A team cannot reach another team's data by indirect means.
 
 use super::*;
 use crate::sources::serve;
@@ -22,7 +22,7 @@ async fn no_source_digest_link_redirect_or_base_leads_to_foreign_bytes() -> Resu
     let token = teams
         .create_token("redirected", json!({"sources": [proxy]}))
         .await?;
-    // The foreign file's digest under a name of this team.
+    // Builds a request for a model of this team that claims the digest of the other team's file.
     let theft = |name: &str, source: &str| {
         let mut body = teams.request(&format!("own/{name}"), &[0, 1])?;
         let file = &mut body["manifest"]["files"][0];
@@ -49,7 +49,7 @@ async fn no_source_digest_link_redirect_or_base_leads_to_foreign_bytes() -> Resu
         }
     }
 
-    // No wider token would help with a typo.
+    // A malformed source is not a scope error, because a token with a wider scope would not help.
     for source in ["hf://gpt2", "s3://models/team//chat/"] {
         let body = json!({"source": source, "selector": {}, "model": {"model_id": "own/a"}});
         let (status, text) = teams.send(&teams.token, &format!("POST {JOBS}"), &body).await?;
@@ -81,7 +81,7 @@ async fn no_source_digest_link_redirect_or_base_leads_to_foreign_bytes() -> Resu
             job["status"] == "failed" && job.to_string().contains(why),
             "{job:#}"
         );
-        // An admin who retries it does not widen it.
+        // An admin's retry of the job does not widen the job's scope.
         let retry = teams
             .ok(
                 &teams.admin,
@@ -107,7 +107,7 @@ async fn no_source_digest_link_redirect_or_base_leads_to_foreign_bytes() -> Resu
     })
     .await?;
 
-    // Reuse still works within the scope, and for a token that has none.
+    // Reuse of files still works within the scope, and for an unscoped token.
     let missing = format!("{url}/own/missing");
     assert_eq!(
         teams.run(&teams.admin, &theft("granted", &missing)?).await?["status"],

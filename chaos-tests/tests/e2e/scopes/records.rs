@@ -8,10 +8,10 @@ use crate::{
 use mooncake_testbed::assert_status;
 
 #[tokio::test]
-async fn jobs_and_pins_say_who_did_what_also_after_a_failover() -> Result<()> {
+async fn jobs_and_pins_record_who_did_what_even_across_a_failover() -> Result<()> {
     let mut teams = Teams::start(3, &[""], &[]).await?;
     let second = teams.create_token("oncall", json!({})).await?;
-    // The id says nothing about the kind.
+    // A job whose id looks like that of a pin's job is still an ordinary job.
     let mut body = teams.request("own/m", &[0])?;
     body["job_id"] = "pin-lookalike".into();
     teams.run(&teams.token, &body).await?;
@@ -188,7 +188,7 @@ async fn pull_through_follows_the_scope_and_is_recorded() -> Result<()> {
         ("/target/model/model_id", REPO),
     ];
     teams.logged("audit", &denied).await?;
-    // Nor does that rename open a repository that the token's sources lack.
+    // The rename also gives no access to a repository that is not among the token's sources.
     let moved = teams
         .create_token("moved", json!({"sources": ["hf://-/former"]}))
         .await?;
@@ -223,7 +223,7 @@ async fn pull_through_follows_the_scope_and_is_recorded() -> Result<()> {
         )
         .await?;
 
-    // A copy under a name of one's own does not move the original's branches.
+    // Copying the model to the team's own id does not move the original's branches.
     upstream.lock().push("main", "config.json w.safetensors");
     let mut body =
         json!({"source": format!("hf://{REPO}"), "selector": {}, "model": {"model_id": "own/copy"}});
@@ -310,7 +310,7 @@ async fn teams_that_share_a_model_keep_their_own_pins() -> Result<()> {
     let applied = teams.ok(&teams.admin, "POST /api/v1/pins", &outside).await?;
     assert!(applied.to_string().contains("scope of token 'b'"), "{applied}");
 
-    // Its body is too large for the audit log to parse.
+    // This request's body is too large for the audit log to parse.
     let mut outside = teams.pin_request("of-a", "c/m")?;
     super::merge(
         &mut outside,

@@ -6,18 +6,19 @@ use std::collections::BTreeSet;
 /// What a route does for a scoped token.
 #[derive(Clone, Copy, PartialEq)]
 enum Does {
-    /// It names no team's things.
+    /// The route exposes no team's resources.
     Neutral,
-    /// It lists the team's things only.
+    /// The route lists only the team's own resources.
     List,
-    /// It succeeds for the team's things only.
+    /// The route succeeds only for the team's own resources.
     Target,
 }
 use Does::{List, Neutral, Target};
 
 const NAME: &str = "model_id=TEAM/m&revision=r1&format=bin&provider=test";
 
-/// Each route that takes scoped tokens, its query and its body. `TEAM` stands for either team. In the order of use.
+/// Returns each route that accepts scoped tokens, with its query and body, in the order in which the test calls them.
+/// `TEAM` stands for either team.
 fn master_cases(
     teams: &Teams,
     team: &str,
@@ -155,7 +156,7 @@ async fn check(
         "{}: {status} {text}",
         own.0
     );
-    // Otherwise the refusal, or the list, would prove nothing.
+    // Check that the admin sees the foreign resource. Otherwise a refusal, or its absence from a list, proves nothing.
     if does != Neutral && foreign.0.starts_with("GET") && !foreign.0.contains("whoami") {
         let (status, text) = teams.send_to(base, &teams.admin, &foreign.0, &foreign.1).await?;
         ensure!(
@@ -376,7 +377,7 @@ async fn bad_limits_are_refused_and_expiry_is_announced() -> Result<()> {
         let (status, text) = teams.send(&teams.admin, "POST /api/v1/tokens", &body).await?;
         assert!(status == 400 && text.contains(why), "{body}: {status} {text}");
     }
-    // A retry is the same token, but never one with a wider scope.
+    // Retrying the request gives the same token, but a retry can never widen its scope.
     let mut body =
         json!({"name": "t", "role": "read", "sha256": "a".repeat(64), "models": ["a/*"], "expires_in_s": 20});
     for expected in [201, 200] {

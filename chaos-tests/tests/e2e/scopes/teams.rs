@@ -1,4 +1,4 @@
-//! Teams that write: shared models, ownership, hand-overs and quotas.
+//! Teams that write: shared models, ownership, transfers of ownership, and quotas.
 
 use super::*;
 use crate::{
@@ -267,7 +267,8 @@ async fn a_quota_does_not_count_the_update_that_a_push_replaces() -> Result<()> 
     let other = format!("push {} --pin=other --all", teams.new_weights()?);
     teams.may_not(&a, &other, "its quota is").await?;
 
-    // Otherwise any number of concurrent pushes could each claim to replace the one update.
+    // A team that is already over its quota cannot push even a replacement. Otherwise any number of concurrent pushes
+    // could each claim to replace the same update.
     teams.may(&teams.admin, "team quota a 1500KiB").await?;
     let next = format!("push {} --pin=chat --hold", teams.new_weights()?);
     teams.may_not(&a, &next, "its quota is").await
@@ -279,7 +280,7 @@ async fn a_quota_stops_a_push_before_its_upload_and_follows_what_is_kept() -> Re
     let a = teams.issue("a --team=a").await?;
     teams.may(&teams.admin, "team quota a 2500KiB").await?;
     teams.may_not(&a, "team quota a none", "admin").await?;
-    // Each update needs room for the current version and the next.
+    // Each update needs quota for the current version and the next.
     for _ in 0..4 {
         teams
             .may(
@@ -320,7 +321,7 @@ async fn a_quota_stops_a_push_before_its_upload_and_follows_what_is_kept() -> Re
 }
 
 #[tokio::test]
-async fn a_narrower_or_wider_token_without_a_team_still_manages_the_pins() -> Result<()> {
+async fn narrower_or_wider_token_without_a_team_can_manage_another_tokens_pins() -> Result<()> {
     let teams = Teams::start(1, &[""], &[]).await?;
     let issue = async |name, models| teams.create_token(name, json!({ "models": models })).await;
     let (wide, wider) = (
@@ -354,7 +355,7 @@ async fn a_narrower_or_wider_token_without_a_team_still_manages_the_pins() -> Re
 }
 
 #[tokio::test]
-async fn a_team_that_uses_a_pushed_version_pays_for_keeping_it_and_cannot_lose_it() -> Result<()> {
+async fn team_that_uses_a_pushed_version_is_charged_quota_for_it_and_cannot_lose_it() -> Result<()> {
     let teams = Teams::start(1, &[ACCEPTS], &[]).await?;
     let (a, b) = (
         teams.issue("a --team=a").await?,
@@ -384,7 +385,7 @@ async fn a_team_that_uses_a_pushed_version_pays_for_keeping_it_and_cannot_lose_i
     teams.may(&b, "distribute model://a/m@1 --all --watch").await?;
     push(&a, "--pin=m --revision=2").await?;
     assert_eq!((used_mib(&a).await?, used_mib(&b).await?), (Some(1), Some(1)));
-    // Once the owner wants it too, it is the owner's again.
+    // Once the owner also requests the version, it counts against the owner's quota again.
     teams.may(&a, "distribute model://a/m@1 --all --watch").await?;
     assert_eq!((used_mib(&a).await?, used_mib(&b).await?), (Some(2), Some(0)));
     teams
@@ -407,7 +408,7 @@ async fn a_team_that_uses_a_pushed_version_pays_for_keeping_it_and_cannot_lose_i
         .may_not(&b, "models delete a/m@2 --all --yes", "but not change it")
         .await?;
 
-    // What only the user keeps, it can give up without an admin.
+    // A team can delete a version that only it keeps, without an admin, although another team owns it.
     push(&a, "--pin=m --revision=3").await?;
     teams.may(&b, "distribute model://a/m@3 --all --watch").await?;
     assert_eq!(used_mib(&b).await?, Some(1));
@@ -437,7 +438,7 @@ async fn a_team_that_uses_a_pushed_version_pays_for_keeping_it_and_cannot_lose_i
 }
 
 #[tokio::test]
-async fn no_pin_lets_a_team_delete_what_the_owners_deleted_pin_has_left() -> Result<()> {
+async fn team_cannot_use_a_pin_to_delete_versions_left_by_the_owners_deleted_pin() -> Result<()> {
     let teams = Teams::start(1, &[""], &[]).await?;
     Model::create(&teams.folder("a"), "a/m", &[("w.bin", 1000)])?;
     let weights = teams.folder("a").display().to_string();

@@ -1,4 +1,4 @@
-//! What real buckets do and the S3 server of these tests does not, from a mock.
+//! A mock of the behaviors that real buckets have and the S3 server of these tests lacks.
 
 use super::*;
 use axum::{
@@ -16,9 +16,9 @@ use std::{
 
 #[derive(Default)]
 pub(super) struct Mock {
-    /// Of every bucket. A bucket's name selects how it behaves.
+    /// The objects, which all buckets share. A bucket's name selects how it behaves.
     pub objects: BTreeMap<String, Vec<u8>>,
-    /// Every object's ETag.
+    /// The number in every object's ETag.
     version: u32,
     /// Bytes sent, by key.
     pub sent: BTreeMap<String, usize>,
@@ -32,7 +32,7 @@ pub(super) struct Mock {
 
 pub(super) type Shared = Arc<Mutex<Mock>>;
 
-/// Makes the ETags look computed.
+/// Makes the ETags look like content hashes.
 const ETAG_PREFIX: &str = "9e107d9d372bb682";
 const PAGE_OBJECTS: usize = 1000;
 const SLOW_OBJECTS: usize = 100_000;
@@ -71,7 +71,7 @@ async fn s3(
         let objects = (first..next).map(|n| (format!("m/{n:06}.bin"), 1));
         return page(objects, 0, Some(next).filter(|next| *next < SLOW_OBJECTS));
     }
-    // A listing reads less than a block.
+    // Tell downloads from a listing's probes, which read less than a block.
     let last_byte = request
         .headers()
         .get("range")
@@ -198,7 +198,7 @@ impl Mock {
 }
 
 #[tokio::test]
-async fn regions_directories_encodings_new_etags_and_several_seeds() -> Result<()> {
+async fn buckets_work_across_regions_directories_encodings_new_etags_and_seeds() -> Result<()> {
     let (mock, mut cluster, _server) = start(&[]).await?;
     let model = directory(&[("sub/w.bin", &noise(1 << 20)), ("config.json", b"{}")])?;
     mock.lock().put("m", model.path())?;
@@ -261,7 +261,7 @@ async fn regions_directories_encodings_new_etags_and_several_seeds() -> Result<(
 }
 
 #[tokio::test]
-async fn a_pin_takes_a_checkpoint_only_if_its_index_and_headers_are_met() -> Result<()> {
+async fn pin_accepts_a_checkpoint_only_if_its_files_match_its_index_and_headers() -> Result<()> {
     let sources = tempfile::tempdir()?;
     let (mock, cluster, _server) = start(&[&sources.path().to_string_lossy()]).await?;
     // The names announce more shards than there are.
@@ -312,7 +312,7 @@ async fn a_pin_takes_a_checkpoint_only_if_its_index_and_headers_are_met() -> Res
 }
 
 #[tokio::test]
-async fn a_virtual_hosted_endpoint_never_stands_in_for_another_bucket() -> Result<()> {
+async fn virtual_hosted_endpoint_is_never_used_for_another_bucket() -> Result<()> {
     let mock = Shared::default();
     let (url, _server) = serve(Router::new().fallback(s3).with_state(mock.clone())).await?;
     let model = directory(&[("config.json", b"{}")])?;

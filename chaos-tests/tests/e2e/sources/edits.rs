@@ -1,4 +1,5 @@
-//! A file that changes during a download costs only that file, and a comparison of bytes reads as a download does.
+//! If a file changes during a download, only that file is fetched again. Comparing bytes reads the source in the same
+//! way as a download.
 
 use super::*;
 use axum::{Router, body::HttpBody, extract::State};
@@ -12,7 +13,7 @@ const README: &str = "README.md";
 /// The directory `m/` of a bucket.
 #[derive(Default)]
 struct Bucket {
-    /// By name: every byte of the object, which is also its ETag, and the minute of its modification.
+    /// For each object's name: the byte that fills it, which is also its ETag, and the minute of its modification time.
     objects: BTreeMap<&'static str, (u8, u8)>,
     /// These objects are overwritten once every shard has been sent.
     edits: Vec<&'static str>,
@@ -69,7 +70,7 @@ async fn start() -> Result<(Arc<Mutex<Bucket>>, Cluster, impl Sized)> {
     Ok((bucket, cluster(&["s3://"], &environment).await?, server))
 }
 
-/// Gives every object new content, which starts at this byte.
+/// Gives every object new content. The objects are filled with consecutive byte values, starting at `first_byte`.
 fn upload(bucket: &Mutex<Bucket>, first_byte: u8) {
     let objects = SHARDS.into_iter().chain([README]).zip(first_byte..);
     *bucket.lock() = Bucket {
@@ -90,7 +91,7 @@ async fn stage(cluster: &mut Cluster, bucket: &Mutex<Bucket>, body: &Value) -> R
 #[tokio::test]
 async fn next_job_downloads_only_the_files_that_changed_during_the_failed_one() -> Result<()> {
     let (bucket, mut cluster, _server) = start().await?;
-    // Under a named revision, the next manifest replaces the failed one's staging.
+    // With a named revision, the next job's manifest replaces the staging directory of the failed job.
     for (first_byte, model, edits, restarts) in [
         (0, json!({}), &[README][..], false),
         (10, json!({"revision": "v1"}), &[README, "b.dat"], false),

@@ -14,11 +14,11 @@ const SIZE: usize = 1 << 20;
 /// The directory `m/` of every bucket.
 #[derive(Clone, Default)]
 struct Gateway {
-    /// Name, size and ETag.
+    /// Each object's name, size and ETag.
     objects: Vec<(&'static str, usize, &'static str)>,
-    /// Every byte of every object, and the second of its modification.
+    /// The byte that fills every object, which is also the second of its modification time.
     step: u8,
-    /// The hour of each modification, which an upload of the same bytes changes.
+    /// The hour of every modification time. Uploading the same bytes again changes it.
     upload: u8,
     /// The ETag of every response, if that is not the listed one.
     served_etag: Option<&'static str>,
@@ -188,7 +188,7 @@ async fn a_pin_gets_a_new_version_exactly_when_an_object_was_written() -> Result
 }
 
 #[tokio::test]
-async fn a_default_revision_keeps_an_earlier_releases_name_only_if_that_recorded_the_time() -> Result<()> {
+async fn default_revision_of_an_earlier_release_is_kept_only_if_it_recorded_the_time() -> Result<()> {
     let (gateway, _, mut cluster, _server) = start().await?;
     gateway.lock().objects = vec![("a.dat", SIZE, MD5)];
     for (source, key) in [
@@ -209,7 +209,7 @@ async fn a_default_revision_keeps_an_earlier_releases_name_only_if_that_recorded
 }
 
 #[tokio::test]
-async fn the_bytes_decide_about_a_repeated_revision_if_only_times_differ() -> Result<()> {
+async fn repeated_revision_is_compared_by_content_if_only_times_differ() -> Result<()> {
     let (gateway, url, mut cluster, _server) = start().await?;
     for (source, revision) in [("s3://b/m/", "bucket"), (&format!("{url}/b/m/a.dat"), "web")] {
         gateway.lock().objects = vec![("a.dat", SIZE, ZEROS)];
@@ -265,7 +265,7 @@ async fn headers_that_do_not_change_the_file_fail_no_download() -> Result<()> {
 }
 
 #[tokio::test]
-async fn node_keeps_its_copy_when_masters_that_never_saw_it_list_it_with_other_times() -> Result<()> {
+async fn node_keeps_its_copy_when_new_masters_list_the_source_with_other_times() -> Result<()> {
     let (gateway, _, mut cluster, _server) = start().await?;
     gateway.lock().objects = vec![("a.dat", SIZE, MD5)];
     let (source, node) = ("s3://bucket/m/", cluster.nodes[0].clone());
@@ -289,7 +289,7 @@ async fn node_keeps_its_copy_when_masters_that_never_saw_it_list_it_with_other_t
 }
 
 #[tokio::test]
-async fn a_placeholder_does_not_hide_a_change_during_the_download() -> Result<()> {
+async fn placeholder_etag_does_not_hide_a_change_during_the_download() -> Result<()> {
     let (gateway, url, mut cluster, _server) = start().await?;
     gateway.lock().keeps_changing = true;
     let web = format!("{url}/bucket/m/a.dat");
@@ -317,11 +317,11 @@ async fn object_that_hangs_does_not_hold_up_its_listing() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_buckets_responses_may_disagree_on_the_time() -> Result<()> {
+async fn bucket_responses_may_disagree_on_the_modification_time() -> Result<()> {
     let (gateway, url, mut cluster, _server) = start().await?;
     gateway.lock().time_varies = true;
     gateway.lock().objects = vec![("a.dat", 20 << 20, ZEROS)];
-    // A URL has no listing but its responses.
+    // A URL has no listing, so the times in its responses must agree.
     let web = request(&format!("{url}/bucket/m/a.dat"));
     fails(&mut cluster, &web, "it has another modification time").await?;
     stage(&mut cluster, &gateway, "s3://bucket/m/", "bucket").await?;

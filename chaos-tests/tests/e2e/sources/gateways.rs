@@ -13,7 +13,8 @@ use tokio::{
 
 const SIZE: usize = 3 << 20;
 
-/// One object, `m/w.bin`, whose bytes and day of modification are `version`. It has an empty ETag, and ranges have status 200.
+/// Serves one object, `m/w.bin`. `version` is both the byte that fills it and the day of its modification. Its ETag is
+/// empty, and range responses have status 200.
 async fn gateway(State(version): State<Arc<AtomicU8>>, request: Request) -> Response {
     let day = version.load(Ordering::SeqCst);
     if !request.uri().path().ends_with("w.bin") {
@@ -93,7 +94,7 @@ async fn a_changed_weak_etag_is_a_new_version_despite_the_same_date() -> Result<
     Ok(())
 }
 
-/// Has the public repository `org/m`, and refuses every token.
+/// A mock hub that has the public repository `org/m`, and refuses every token.
 async fn hub(request: Request) -> Response {
     let path = request.uri().path();
     if request.headers().contains_key("authorization") || !path.contains("/org/m/") {
@@ -107,7 +108,7 @@ async fn hub(request: Request) -> Response {
     }
 }
 
-/// A SOCKS5 server that leads every name to `upstream`.
+/// A SOCKS5 server that connects every host name to `upstream`.
 async fn socks(mut client: TcpStream, upstream: String) -> Result<()> {
     let mut message = [0; 512];
     for reply in [&[5, 0][..], &[5, 0, 0, 1, 0, 0, 0, 0, 0, 0]] {
@@ -133,7 +134,7 @@ async fn a_public_model_arrives_through_socks_despite_an_expired_login() -> Resu
     }));
     let home = directory(&[("token", SECRET.as_bytes())])?;
     let environment = [
-        // Nothing listens there.
+        // Nothing listens on this port, so only the proxy can reach the hub.
         ("HF_ENDPOINT", "http://localhost:1"),
         ("HF_HOME", &home.path().to_string_lossy()),
         ("HTTP_PROXY", &proxy),

@@ -13,7 +13,7 @@ use std::{
 };
 
 const CONFIG: &[u8] = b"hello\n";
-/// From `git hash-object`.
+/// The config file's blob id, from `git hash-object`.
 const CONFIG_BLOB: &str = "ce013625030ba8dba906f756967f9e9ca394464a";
 
 fn weights(commit: u8) -> Vec<u8> {
@@ -29,16 +29,16 @@ struct Mock {
     /// Leaves the next request for a second page without a response.
     hang: bool,
     rate_limited_until: Option<Instant>,
-    /// Whether each CDN URL was used. It expires then.
+    /// Whether each signed CDN URL has been used. A URL expires after its first use.
     signed: Vec<bool>,
-    /// The range that each CDN URL was requested with. It is then valid for no other.
+    /// The range that each CDN URL was requested with. The URL is then valid for no other range.
     ranges: Vec<Option<axum::http::HeaderValue>>,
     expired: usize,
     /// Delays downloads from the CDN, but not the probes of a listing.
     stalled: bool,
-    /// As for a caller without access to a gated repository.
+    /// Hides the files' hashes, as the hub does from a caller without access to a gated repository.
     masks_hashes: bool,
-    /// Without probes.
+    /// The bytes that the CDN has sent, not counting the probes of a listing.
     cdn_bytes: usize,
     violations: Vec<&'static str>,
 }
@@ -217,7 +217,7 @@ async fn real_models_equal_snapshot_download() -> Result<()> {
 }
 
 #[tokio::test]
-async fn tokens_redirects_paging_rate_limits_and_expiry() -> Result<()> {
+async fn hub_source_handles_tokens_redirects_paging_rate_limits_and_url_expiry() -> Result<()> {
     let (mock, url, mut cluster, _servers) = start(3).await?;
     for (file, digest) in [
         // The weights come first, because a later job would reuse them once they have been downloaded intact.

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 const SEEDS: u64 = 32;
 const NAMES: [&str; 3] = ["a.dat", "b.dat", "c.dat"];
-/// Each object takes several requests.
+/// The size of each object, which takes several requests to download.
 const SIZE: usize = 3 << 20;
 
 /// The training step of each object, which is also its content and its modification time.
@@ -24,7 +24,7 @@ enum Etags {
     True,
     Empty,
     Placeholder,
-    /// They look like digests, but depend only on the key.
+    /// The ETags look like digests, but depend only on the object's key.
     Stale,
 }
 
@@ -35,16 +35,16 @@ enum Fault {
     SeedLeaves,
 }
 
-/// What the modification times show.
+/// How the store's modification times behave.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 enum Times {
     #[default]
     True,
-    /// Only those of listings are true. Responses are an hour ahead.
+    /// Listings have the true time, and responses are an hour ahead.
     Shifted,
-    /// Only those of listings are true. Every response has another.
+    /// Listings have the true time, and every response has a different one.
     Unstable,
-    /// Only those of listings are true. Responses always have the same.
+    /// Listings have the true time, and responses always have the same one.
     Frozen,
     Constant,
 }
@@ -72,20 +72,20 @@ enum Earlier {
 struct Store {
     etags: Etags,
     times: Times,
-    /// Responses have other ETags than listings.
+    /// Whether the ETags in responses differ from those in listings.
     serves_other_etags: bool,
-    /// This happens to the next listing.
+    /// How the next listing breaks off, if it does.
     cut: Option<Cut>,
-    /// Headers have the next whole second, as from Swift.
+    /// Whether headers round the modification time up to a whole second, as OpenStack Swift does.
     rounds_up: bool,
     steps: Steps,
     listings: Vec<Steps>,
     responses: u32,
-    /// Every object gets its next step before this response.
+    /// The number of the response before which every object is overwritten with its next step.
     overwrite_at: Option<u32>,
-    /// A writer gives the next object its next step after each listing.
+    /// Whether one more object is overwritten with its next step after each listing.
     has_writer: bool,
-    /// This response ends half way.
+    /// The number of the response that is truncated halfway.
     cut_at: Option<u32>,
     /// After this many ranges of a download, the rest wait.
     ranges_until_hold: Option<u32>,
@@ -111,7 +111,7 @@ impl Store {
         }
     }
 
-    /// A listing has two pages. The token of the second is its index in `listings`.
+    /// Responds with one of a listing's two pages. The token of the second page is the listing's index in `listings`.
     fn list(&mut self, query: &str) -> Response {
         let token = query
             .split('&')

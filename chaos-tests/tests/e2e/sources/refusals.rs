@@ -1,11 +1,12 @@
-//! What a caller learns when a source, or a service on the way to it, refuses.
+//! What a caller is told when a source, or a service on the way to it, refuses a request.
 
 use super::*;
 use axum::{Router, extract::State};
 use parking_lot::Mutex;
 use std::sync::Arc;
 
-/// Has STS at `/sts`, a hub, and a bucket with one object. STS refuses with the codes in the list, the last one first.
+/// Mocks AWS STS at `/sts`, a hub, and a bucket with one object. STS refuses with the listed error codes, from last to
+/// first.
 async fn respond(State(sts_codes): State<Arc<Mutex<Vec<&'static str>>>>, request: Request) -> Response {
     let path = request.uri().path();
     if path.starts_with("/sts") {
@@ -41,7 +42,7 @@ async fn respond(State(sts_codes): State<Arc<Mutex<Vec<&'static str>>>>, request
 }
 
 #[tokio::test]
-async fn response_says_who_refused_in_which_words_and_when_to_come_back() -> Result<()> {
+async fn response_names_the_refusing_service_its_message_and_the_retry_time() -> Result<()> {
     let sts_codes = Arc::new(Mutex::new(Vec::new()));
     let (url, _server) = serve(Router::new().fallback(respond).with_state(sts_codes.clone())).await?;
     let token = directory(&[("token", SECRET.as_bytes())])?;

@@ -1,4 +1,4 @@
-//! Artifacts that `oras` has pushed to a real registry.
+//! OCI artifacts that `oras` has pushed to a real registry.
 
 mod server;
 
@@ -27,7 +27,7 @@ async fn a_real_model_equals_oras_pull_while_its_tag_moves_and_tokens_expire() -
         .oras("push /team/mini:next config.json", next.path())
         .await?;
     let mut cluster = registry.cluster().await?;
-    // The download then lasts for more than two tokens.
+    // At this rate, the download outlasts the lifetimes of two tokens.
     let flags = ["--download-limit=7MiB", "--source-connections=1"];
     cluster.clients[0].args_mut().extend(flags.map(String::from));
     restart(&mut cluster, 0, &[]).await?;
@@ -71,8 +71,8 @@ async fn a_real_model_equals_oras_pull_while_its_tag_moves_and_tokens_expire() -
 /// A blob, and whether each link to it was used.
 type Links = (Arc<Vec<u8>>, Arc<parking_lot::Mutex<Vec<bool>>>);
 
-/// A registry that redirects to links on its own host, which expire when they are used. The repository `realm` has a
-/// token service that no redirect could lead to.
+/// A registry that redirects to links on its own host, which expire when they are used. The repository `realm` names a
+/// token service at a URL that would be refused as a redirect's target.
 async fn odd(State((data, links)): State<Links>, request: Request) -> Response {
     let (path, mut links) = (request.uri().path(), links.lock());
     let challenge = [("www-authenticate", r#"Bearer realm="ftp://127.0.0.1:1/token""#)];
@@ -89,7 +89,7 @@ async fn odd(State((data, links)): State<Links>, request: Request) -> Response {
 }
 
 #[tokio::test]
-async fn redirects_wrong_blobs_formats_and_credentials() -> Result<()> {
+async fn registry_source_handles_redirects_wrong_blobs_formats_and_credentials() -> Result<()> {
     let registry = Registry::start().await?;
     let mut cluster = registry.cluster().await?;
     let push = async |name: &str| {
@@ -127,7 +127,7 @@ async fn redirects_wrong_blobs_formats_and_credentials() -> Result<()> {
         2,
         "the header of the weights, and config.json"
     );
-    // A tag is a name, and `latest` is the default one.
+    // A tag works as a revision name, and `latest` is the default one.
     assert_pinned(&cluster, 1, "team/a@v2", model.path()).await?;
     let latest = directory(&[
         ("sub/w.bin", &std::fs::read(model.path().join("sub/w.bin"))?),
@@ -181,7 +181,7 @@ async fn redirects_wrong_blobs_formats_and_credentials() -> Result<()> {
         assert_eq!(cluster.http.get(url).send().await?.text().await?, content);
     }
 
-    // Other tools' layers, each behind an index.
+    // Push the layer formats of other tools, each behind an image index.
     let blob = directory(&[("blob", b"GGUF")])?;
     registry.oras("push /team/formats:blob blob", blob.path()).await?;
     let describe = |kind: &str, data: &[u8]| {
@@ -312,7 +312,7 @@ async fn redirects_wrong_blobs_formats_and_credentials() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_server_that_uses_the_certificate_of_a_ca_gets_advice_that_helps() -> Result<()> {
+async fn server_that_presents_a_ca_certificate_causes_an_error_with_useful_advice() -> Result<()> {
     let (key, mut params) = (
         rcgen::KeyPair::generate()?,
         rcgen::CertificateParams::new(["127.0.0.1".into()])?,

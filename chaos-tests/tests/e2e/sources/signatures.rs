@@ -151,7 +151,7 @@ async fn only_signed_models_are_staged_however_the_job_was_made() -> Result<()> 
         damage(dir.as_ref())?;
         bad.push((dir, why));
     }
-    // The node without keys does not step in for targets that have refused.
+    // The node without keys does not take over as the seed after the targets have refused the model.
     mock.lock().put("bad", bad[0].0.as_ref())?;
     for source in ["s3://b/bad", &bad[0].0] {
         let args = ["distribute", source, "--to", &nodes[1..].join(","), "--watch"];
@@ -190,13 +190,13 @@ async fn only_signed_models_are_staged_however_the_job_was_made() -> Result<()> 
         )
         .await?;
         assert_eq!(
-            // More than its header.
+            // Whether more than the file's header was downloaded.
             mock.lock().sent.get("bad/sub/w.bin") > Some(&(256 << 10)),
             dir.ends_with("changed"),
             "{dir}"
         );
 
-        // From a manifest with true checksums: as the seed, and from a peer that has the model.
+        // Also submit a manifest with correct checksums. The node with keys is first the seed, then a peer's target.
         let name = dir.rsplit('/').next().context("a name")?;
         for seed in [1, 0] {
             let (job, model) = (format!("{name}-{seed}"), Model::existing(dir.as_ref(), name));
@@ -208,7 +208,7 @@ async fn only_signed_models_are_staged_however_the_job_was_made() -> Result<()> 
             .await?;
         }
     }
-    // Only hashing tells that a peer's copy without checksums has changed.
+    // Without checksums in the manifest, only hashing reveals that a peer's copy differs from what was signed.
     let mut body = Model::existing(bad[1].0.as_ref(), "bare").request(
         "bare",
         &bad[1].0,
@@ -243,7 +243,7 @@ async fn only_signed_models_are_staged_however_the_job_was_made() -> Result<()> 
         assert!(shown.contains(&format!("{key} (sha256:")), "{shown}");
     }
 
-    // A job's own source selects the key, even if the content has come from another.
+    // A job's own source selects the key, even if the content came from another source.
     let mut promoted =
         json!({"source": "s3://b/elsewhere", "target_nodes": [nodes[0]], "seed_node_id": nodes[0]});
     promoted["model"] = json!({"model_id": "promoted", "revision": "1"});
@@ -258,7 +258,7 @@ async fn only_signed_models_are_staged_however_the_job_was_made() -> Result<()> 
     body["exclude"] = json!(["*.bin"]);
     distribute(&mut cluster, &body, subset.as_ref()).await?;
 
-    // The same subset for a pool without nodes, listed by the node without keys.
+    // Pin the same subset for a pool without nodes, and let the node without keys list it.
     let pin = format!(
         "pin create later s3://b/good --include=config.json --include=empty --selector=pool=later --seed={}",
         nodes[0]
@@ -330,7 +330,7 @@ async fn pull_through_serves_only_signed_repositories() -> Result<()> {
         signer.model(models.path(), "next", "release"),
     )?;
     let unsigned = unsigned.path().display().to_string();
-    // New weights under the old signature.
+    // Make a model with new weights and the old signature.
     let stale = copy(&good, &models.path().join("stale")).await?;
     fs::write(format!("{stale}/sub/w.bin"), noise(3 << 20))?;
     for (digit, pushed, served) in [
@@ -387,7 +387,7 @@ async fn pull_through_serves_only_signed_repositories() -> Result<()> {
 }
 
 #[tokio::test]
-async fn no_job_or_link_takes_an_unsigned_copy_from_before_the_key() -> Result<()> {
+async fn unsigned_copy_staged_before_the_key_was_trusted_is_not_reused_or_linked() -> Result<()> {
     let (signer, models) = (Signer::new().await?, tempfile::tempdir()?);
     let good = signer.model(models.path(), "good", "release").await?;
     let files = directory(&[("config.json", b"{}"), ("w.bin", &noise(1 << 20))])?;

@@ -10,7 +10,8 @@ use mooncake_testbed::{
 };
 use mooncake_testing::eventually;
 
-/// SeaweedFS. Anyone may upload. Reading the bucket `private` takes the key `node`, and `team` the key of that name.
+/// A SeaweedFS server. Anyone may upload. Reading the bucket `private` needs the access key `node`, and reading `team`
+/// needs the key `team`.
 struct Server {
     url: String,
     http: reqwest::Client,
@@ -98,7 +99,7 @@ impl Server {
 }
 
 #[tokio::test]
-async fn a_real_s3_server() -> Result<()> {
+async fn s3_source_works_against_a_real_server() -> Result<()> {
     let server = Server::start().await?;
     let google = json!({"gcs_base_url": server.url, "disable_oauth": true, "client_email": "", "private_key": SECRET, "private_key_id": ""}).to_string();
     let environment = [
@@ -152,7 +153,8 @@ async fn a_real_s3_server() -> Result<()> {
         "{job:#}"
     );
 
-    // A full seed tests its access before it frees space. An empty object, which lists as no file, is not that test.
+    // A seed with a full store tests its access to the source before it frees space. It must not use an empty object
+    // for that test, which is listed as no file.
     server
         .upload("private/sparse", &[("a", 0), ("b", 1 << 20)])
         .await?;
@@ -179,13 +181,13 @@ async fn a_real_s3_server() -> Result<()> {
 fn node_key(server: &Server) -> [(&str, &str); 3] {
     [
         ("AWS_ENDPOINT_URL", &server.url),
-        // As from a Kubernetes Secret.
+        // The trailing newline is typical of a value from a Kubernetes Secret.
         ("AWS_ACCESS_KEY_ID", "node\n"),
         ("AWS_SECRET_ACCESS_KEY", SECRET),
     ]
 }
 
-/// What all nodes have downloaded or received from peers.
+/// Returns the bytes that all nodes have downloaded or received from peers.
 async fn moved_bytes(cluster: &Cluster) -> Result<u64> {
     let mut total = 0;
     for node in 0..cluster.clients.len() {
@@ -285,7 +287,7 @@ async fn azure(request: Request) -> Response {
 }
 
 #[tokio::test]
-async fn a_mock_of_azure_and_errors_that_echo_credentials() -> Result<()> {
+async fn azure_source_works_and_errors_do_not_leak_echoed_credentials() -> Result<()> {
     let (url, _server) = serve(Router::new().fallback(azure)).await?;
     let environment = [
         ("AZURE_STORAGE_ENDPOINT", url.as_str()),

@@ -78,7 +78,7 @@ async fn a_load_balancer_cannot_join_with_its_certificate() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_fleet_is_issued_from_a_file_and_renewed_without_its_keys() -> Result<()> {
+async fn fleet_certificates_are_issued_from_a_file_and_renewed_without_their_keys() -> Result<()> {
     let (dir, other) = (tempfile::tempdir()?, tempfile::tempdir()?);
     let (pki, foreign) = (Pki(dir.path().into()), Pki(other.path().into()));
     certs(&pki, "init --master=1", 0).await?;

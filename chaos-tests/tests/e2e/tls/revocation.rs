@@ -68,7 +68,7 @@ async fn assert_locked_out(fleet: &Fleet, pki: &Pki) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_node_is_locked_out_in_mid_transfer_and_stays_out_until_the_undo() -> Result<()> {
+async fn revoked_node_is_locked_out_in_mid_transfer_until_the_revocation_is_undone() -> Result<()> {
     const MODEL_BYTES: u64 = 48 << 20;
     let (mut fleet, pki) = secured(3, 3).await?;
     for (node, flags) in ["", "--download-limit=6MiB", "--download-limit=2MiB"]
@@ -141,7 +141,7 @@ async fn a_node_is_locked_out_in_mid_transfer_and_stays_out_until_the_undo() -> 
     for node in 0..3 {
         fleet.spawn(node, "")?;
     }
-    // Without a master, the nodes go by the lists on their disks.
+    // Without a master, the nodes use the revocation lists on their disks.
     eventually("node 0 serves node 1", async || {
         Ok(dial_peer(&fleet, &pki, 1, 0).await.unwrap_or_default() == "accepted")
     })
@@ -178,7 +178,7 @@ async fn a_node_is_locked_out_in_mid_transfer_and_stays_out_until_the_undo() -> 
 }
 
 #[tokio::test]
-async fn a_node_that_was_off_gets_the_list_first_and_keeps_it_across_a_restore() -> Result<()> {
+async fn returning_node_gets_the_revocation_list_first_and_keeps_it_across_a_restore() -> Result<()> {
     let (mut fleet, pki) = secured(1, 3).await?;
     for node in 0..3 {
         fleet.join(node, "").await?;
@@ -332,7 +332,7 @@ async fn a_shared_key_is_rolled_and_then_revoked_without_locking_a_node_out() ->
 }
 
 #[tokio::test]
-async fn removal_revokes_a_running_node_and_names_who_cannot_enforce_it() -> Result<()> {
+async fn removal_revokes_a_running_node_and_names_processes_that_cannot_enforce_it() -> Result<()> {
     let (mut fleet, _) = secured(1, 3).await?;
     for (node, flags) in ["", "", "--tls-mode=prefer"].iter().enumerate() {
         fleet.join(node, flags).await?;
@@ -352,7 +352,7 @@ async fn removal_revokes_a_running_node_and_names_who_cannot_enforce_it() -> Res
     fleet.cluster.clients[1].wait_log(LOCKED_OUT, JOB).await?;
     assert!(!fleet.ok("nodes").await?.contains("n1:1"));
 
-    // A node that was removed without its key can still be locked out by its id.
+    // A node that was removed without revoking its key can still be locked out by its id.
     fleet.stop(2).await?;
     fleet.ok("nodes remove n2").await?;
     assert!(fleet.ok("certs revoke n2").await?.contains("of n2:1"));

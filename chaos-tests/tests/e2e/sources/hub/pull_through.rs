@@ -4,7 +4,7 @@ use super::*;
 use crate::hub::{enable_hubs, engine};
 
 #[tokio::test]
-async fn four_nodes_share_one_slow_download_and_outlive_the_masters() -> Result<()> {
+async fn four_nodes_share_one_slow_download_and_keep_serving_without_masters() -> Result<()> {
     let (mock, _, mut cluster, servers) = start(4).await?;
     let hubs = enable_hubs(&mut cluster, &["--hub-pull-through"]).await?;
     let expected = checkout(0)?;
@@ -38,7 +38,7 @@ async fn four_nodes_share_one_slow_download_and_outlive_the_masters() -> Result<
         }
         let leader = cluster.leader().await?;
         cluster.masters[leader].kill();
-        // Longer than the library's timeouts.
+        // Stall for longer than the timeouts of `huggingface_hub`.
         tokio::time::sleep(Duration::from_secs(12)).await;
         mock.lock().stalled = false;
         Ok(())
@@ -73,7 +73,7 @@ async fn four_nodes_share_one_slow_download_and_outlive_the_masters() -> Result<
 }
 
 #[tokio::test]
-async fn a_listing_with_masked_hashes_does_not_stand_for_its_commit() -> Result<()> {
+async fn listing_with_masked_hashes_is_not_reused_for_its_commit() -> Result<()> {
     let (mock, _, mut cluster, _servers) = start(1).await?;
     let hubs = enable_hubs(&mut cluster, &["--hub-pull-through"]).await?;
     cluster.wait_ready().await?;

@@ -22,7 +22,7 @@ const LEEWAY_S: u64 = 60;
 pub struct Behaviour {
     /// Tokens issued to nodes.
     pub tokens: usize,
-    /// Leaves the lifetime out of the token's response, so that only a refusal tells of its end.
+    /// Omits the lifetime from the token response, so that a node learns of the expiry only from a refusal.
     pub hides_lifetime: bool,
     pub ignores_ranges: bool,
     pub corrupts: bool,
@@ -38,9 +38,9 @@ struct Services {
 }
 
 pub struct Registry {
-    /// Serves blobs itself.
+    /// The address of the registry that serves blobs itself.
     pub host: String,
-    /// Has the same content, and redirects to the storage host.
+    /// The address of a registry with the same content, which redirects to the storage host.
     pub redirecting: String,
     pub behaviour: Arc<Mutex<Behaviour>>,
     oras: String,
@@ -94,7 +94,8 @@ pub fn auth(user: &str, password: &str) -> String {
     BASE64_STANDARD.encode(format!("{user}:{password}"))
 }
 
-/// `pusher` may do anything. `node` and the holder of the identity token may pull; anyone may pull `public/*`.
+/// The token service. `pusher` may do anything. `node` and the holder of the identity token may pull; anyone may pull
+/// `public/*`.
 async fn token(State(services): State<Arc<Services>>, request: Request) -> Response {
     let (head, body) = request.into_parts();
     let form = axum::body::to_bytes(body, 1 << 16).await.unwrap();
