@@ -9,7 +9,7 @@ use url::Url;
 /// A client for the masters.
 pub(crate) struct Api {
     client: Client,
-    /// `--max-wait`.
+    /// The value of `--max-wait`.
     pub(crate) max_wait: Option<Duration>,
 }
 
@@ -33,11 +33,12 @@ impl Api {
         })
     }
 
-    /// The failure tolerance and the leader's view. It looks twice, because a master that has just stopped still counts.
+    /// Returns the failure tolerance and the leader's view. It reads them twice, because a master that has just stopped
+    /// still counts as healthy at first.
     pub(crate) async fn confirmed_tolerance(&self) -> Result<(u32, ClusterReport), Failure> {
         let of = |report: &ClusterReport| report.failure_tolerance.unwrap_or(0);
         let (mut earlier, mut report) = (0, self.members().await?);
-        // A new leader has yet to hear from the others, so a tolerance that is rising gets one more look.
+        // A new leader has not heard from the others yet, so a rising tolerance is read once more.
         for _ in 0..2 {
             earlier = of(&report);
             tokio::time::sleep(TOLERANCE_SILENCE).await;
@@ -51,7 +52,7 @@ impl Api {
         Ok((earlier.min(of(&report)), report))
     }
 
-    /// Ends `wait` at `--max-wait`. `subject` is the work that it watches.
+    /// Runs `wait`, but no longer than `--max-wait`. `subject` names the watched work in the error.
     pub(crate) async fn within_max_wait<T>(
         &self,
         subject: &str,

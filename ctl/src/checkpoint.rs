@@ -6,18 +6,18 @@ use mooncake_proto::text::cut;
 use mooncake_runtime::input;
 use std::{collections::BTreeMap, path::Path};
 
-/// It is in every checkpoint.
+/// The trainer's state file, which every checkpoint has.
 const STATE_FILE: &str = "trainer_state.json";
-/// Of a document. The state holds the whole log of the training.
+/// The largest JSON document that is read. The trainer's state is large, because it holds the whole training log.
 const MAX_BYTES: u64 = 256 << 20;
 const PREFIX: &str = "checkpoint-";
-/// As it is uploaded to the hub.
+/// The name of the latest checkpoint's directory when the `Trainer` uploads it to the hub.
 const LAST: &str = "last-checkpoint";
-/// The wrappers of `torch.compile` and FSDP, which some trainers forget to remove from the names of tensors.
+/// The prefixes of `torch.compile` and FSDP, which some trainers forget to remove from the names of tensors.
 const WRAPPERS: [&str; 2] = ["_orig_mod.", "_fsdp_wrapped_module."];
-/// PEFT's wrapper, which belongs only in an adapter.
+/// The prefix that PEFT adds to tensor names, which belongs only in an adapter.
 const PEFT_WRAPPER: &str = "base_model.model.";
-/// Of the checkpoints of the `Trainer`, verl and prime-rl.
+/// The prefixes before the step number in the checkpoint directories of the `Trainer`, verl and prime-rl.
 const STEP_PREFIXES: [&str; 3] = [PREFIX, "global_step_", "step_"];
 const INDEX_FILE: &str = "model.safetensors.index.json";
 
@@ -29,7 +29,7 @@ fn step_in_name(name: &str) -> Option<u64> {
     name.strip_prefix(PREFIX)?.parse().ok()
 }
 
-/// The step of a checkpoint.
+/// Returns a checkpoint's training step, from its state file or else from its path.
 pub(crate) fn step(path: &Path) -> Option<u64> {
     let state = input::read_text(&path.join(STATE_FILE), MAX_BYTES).unwrap_or_default();
     step_in_state(&state).or_else(|| step_in_path(path).filter(|_| path.is_dir()))
@@ -46,7 +46,7 @@ fn step_in_path(path: &Path) -> Option<u64> {
         .find_map(|prefix| name.strip_prefix(prefix)?.parse().ok())
 }
 
-/// The file need not be JSON, because Python writes NaN for a loss that has diverged.
+/// Finds `global_step` by a text search. The file may be invalid JSON, because Python writes NaN for a diverged loss.
 fn step_in_state(text: &str) -> Option<u64> {
     let value = text
         .split_once(r#""global_step""#)?
@@ -56,7 +56,8 @@ fn step_in_state(text: &str) -> Option<u64> {
     value.split([',', '}']).next()?.trim().parse().ok()
 }
 
-/// The patterns of what lies beside the final model in an `output_dir`: checkpoints, logs and the callback's snapshots.
+/// Returns patterns for everything in an `output_dir` but the final model: checkpoints, logs and the callback's
+/// snapshots.
 pub(crate) fn beside_final_model(path: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
     let names = Vec::from_iter(entries.filter_map(|entry| entry.file_name().into_string().ok()));
@@ -78,7 +79,8 @@ pub(crate) fn beside_final_model(path: &Path) -> Vec<String> {
     present.map(|prefix| format!("{prefix}*/*")).chain(logs).collect()
 }
 
-/// Why an engine would load this directory, and still not get what was trained. verl's exports have had both faults.
+/// Returns why an engine that loads this directory would not apply the trained adapter, if so. Exports of verl have had
+/// both defects that this detects.
 pub(crate) fn ineffective_adapter(path: &Path) -> Option<&'static str> {
     if path.join("lora_adapter/adapter_config.json").exists() {
         return Some(
@@ -92,7 +94,8 @@ pub(crate) fn ineffective_adapter(path: &Path) -> Option<&'static str> {
     )
 }
 
-/// A mistake in saving that leaves these files complete, but keeps vLLM and SGLang from loading them. Blocking.
+/// Describes a mistake in saving, if there is one, that leaves these files complete but keeps vLLM and SGLang from
+/// loading them. Does blocking I/O.
 pub(crate) fn mistake(files: &BTreeMap<String, LocalFile>) -> Option<String> {
     let stale_index = || {
         let index = input::read_text(&files.get(INDEX_FILE)?.real, MAX_BYTES).ok()?;
@@ -136,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_step_is_found_in_a_state_that_is_no_json() {
+    fn step_is_found_in_a_state_file_that_is_invalid_json() {
         assert_eq!(
             step_in_state(r#"{"best_global_step": 1, "loss": NaN, "global_step" : 700}"#),
             Some(700)
@@ -144,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrapper_and_a_stale_index_are_mistakes() {
+    fn wrapper_prefix_and_stale_index_are_reported_as_saving_mistakes() {
         for (tensor, shard, expected) in [
             ("a", "model.safetensors", None),
             (

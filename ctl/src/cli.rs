@@ -1,5 +1,5 @@
-//! The command line as it is typed.
-// Doc comments are the help texts here.
+//! The definition and parsing of the command line.
+// In this file, the doc comments of the clap types are the help texts.
 
 mod help;
 
@@ -63,8 +63,8 @@ impl Cli {
     }
 }
 
-/// Rewrites lists of nodes that are separated by spaces or lines with commas, so that `--to "$(cat rack)"` works. Without
-/// the quotes, the arguments that follow `--to` belong to it as long as they have the form HOST:PORT.
+/// Rewrites node lists that are separated by spaces or newlines to use commas, so that `--to "$(cat rack)"` works.
+/// Without the quotes, the arguments after `--to` join its list for as long as they have the form HOST:PORT.
 fn join_node_lists(arguments: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let (mut arguments, mut joined) = (arguments.peekable(), Vec::new());
     let is_node = |text: &OsString| {
@@ -99,8 +99,8 @@ fn join_node_lists(arguments: impl Iterator<Item = OsString>) -> Vec<OsString> {
     joined
 }
 
-/// The subcommand that a noun runs by default, and where to insert it, if the noun is followed by an option that it does
-/// not have itself. This makes `jobs --status failed` mean `jobs list --status failed`.
+/// Returns where to insert which default subcommand, if a command is followed by an option that only its subcommand
+/// has. This makes `jobs --status failed` mean `jobs list --status failed`.
 fn omitted_default(arguments: &[OsString]) -> Option<(usize, &'static str)> {
     let mut definition = Cli::command();
     let mut parse = |count: usize| definition.try_get_matches_from_mut(&arguments[..count]);
@@ -201,12 +201,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_definition_is_consistent() {
+    fn clap_definition_is_consistent() {
         Cli::definition().debug_assert();
     }
 
     #[test]
-    fn a_noun_takes_the_options_of_its_default_subcommand() {
+    fn command_accepts_the_options_of_its_default_subcommand() {
         let parse = |line: &str| match Cli::from_arguments(format!("mooncakectl {line}").split(' ')) {
             Ok(cli) => Ok(format!("{cli:?}")),
             Err(error) => Err(error.to_string()),

@@ -1,4 +1,4 @@
-//! `cluster …`: the masters.
+//! The `cluster` commands, which manage the masters.
 
 mod args;
 
@@ -30,11 +30,11 @@ use std::{
 
 /// The role of a member without a vote.
 const LEARNER: &str = "learner";
-/// The role of the one that leads.
+/// The role of the leader.
 const LEADER: &str = "leader";
-/// Between two tries to promote a master that catches up.
+/// The pause between attempts to promote a master that is still catching up.
 const PROMOTE_INTERVAL: Duration = Duration::from_secs(1);
-/// The least time between two remarks about how far it is.
+/// The minimum time between two messages about that master's progress.
 const REMARK_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) async fn run(cli: &Globals, group: &Group<ClusterCommand>) -> Result<(), Failure> {
@@ -100,7 +100,7 @@ pub(crate) async fn run(cli: &Globals, group: &Group<ClusterCommand>) -> Result<
         }
         ClusterCommand::Transfer { to, output } => {
             let api = api()?;
-            // Named, so that a repeated request does not move leadership twice.
+            // Name the current leader, so that a retried request does not move leadership twice.
             let from = match to {
                 Some(_) => None,
                 None => Some(members(&api).await?.served_by),
@@ -114,7 +114,7 @@ pub(crate) async fn run(cli: &Globals, group: &Group<ClusterCommand>) -> Result<
         ClusterCommand::Snapshot(SnapshotCommand::Save(args)) | ClusterCommand::Backup(args) => {
             let api = api()?;
             let info = unless_interrupted(save(&api, &args.file, args.stale)).await?;
-            // A master of 0.7.0 lacks the route, and has counted the download.
+            // A master of 0.7.0 lacks this route. It has already counted the backup when it was downloaded.
             if let Err(error) = api.report_backup_saved().await
                 && !error.is(ProblemCode::NotFound)
             {
@@ -171,7 +171,8 @@ async fn print_status(
     }
 }
 
-/// The leader's view if there is one, otherwise the endpoint's own. With `confirm`, a quorum must respond now.
+/// Returns the leader's view of the cluster if there is a leader, and otherwise `local`, the endpoint's own view. With
+/// `confirm`, a quorum must respond now.
 async fn best_report(api: &Api, mut local: ClusterReport, confirm: bool) -> ClusterReport {
     let ClusterReport {
         status, has_quorum, ..
@@ -185,7 +186,8 @@ async fn best_report(api: &Api, mut local: ClusterReport, confirm: bool) -> Clus
     match api.members().await {
         Ok(mut report) => {
             report.has_quorum = Some(true);
-            // A leader does not know of a follower's rival.
+            // Keep the endpoint's own problems, because the leader does not know of a rival cluster that only a
+            // follower has seen.
             if report.problems.is_empty() {
                 report.problems = local.problems;
             }
@@ -195,12 +197,12 @@ async fn best_report(api: &Api, mut local: ClusterReport, confirm: bool) -> Clus
             local.has_quorum = Some(false);
             local
         }
-        // The failed read may have taken a while.
+        // Read the endpoint's view again, because the failed read may have taken a while.
         Err(_) => api.cluster().await.unwrap_or(local),
     }
 }
 
-/// As the leader knows it.
+/// Returns the cluster's status as the leader knows it.
 async fn members(api: &Api) -> Result<ClusterStatus, Failure> {
     Ok(api.members().await?.status)
 }
@@ -213,7 +215,7 @@ async fn add(api: &Api, rpc_address: &str, id: Option<u64>) -> Result<Membership
     Ok(api.add_member(&body).await?)
 }
 
-/// Promotes once the master has the log.
+/// Promotes the master to a voter once it has caught up with the log.
 async fn caught_up(api: &Api, id: u64, wait: Duration) -> Result<MembershipAnswer, Failure> {
     let until = Instant::now() + api.max_wait.unwrap_or(wait);
     let mut said: Option<Instant> = None;
@@ -258,7 +260,8 @@ async fn replace(
     Ok(api.remove_member(old).await?)
 }
 
-/// The old one has to be there, or everything has to be done: a mistyped id must not add a master and remove none.
+/// Fails unless `old` is a member, or its replacement is already complete. Otherwise a mistyped id would add a master
+/// and remove none.
 fn check_replaced(members: &[MemberView], old: u64, rpc_address: &str) -> Result<(), Failure> {
     let is_old = |member: &MemberView| member.id == old;
     let answers = |member: &MemberView| {
@@ -267,7 +270,7 @@ fn check_replaced(members: &[MemberView], old: u64, rpc_address: &str) -> Result
                 .silent_ms
                 .is_some_and(|ms| Duration::from_millis(ms) <= ALIVE_WITHIN)
     };
-    // One that does not answer is another one, that was at this address before.
+    // A silent member at this address is not the replacement, but an earlier master that had the address.
     let is_done =
         |member: &MemberView| member.rpc_address == rpc_address && member.role != LEARNER && answers(member);
     if members.iter().any(|member| is_old(member) || is_done(member)) {
@@ -281,7 +284,7 @@ fn check_replaced(members: &[MemberView], old: u64, rpc_address: &str) -> Result
     )))
 }
 
-/// What was begun is undone when a person or a supervisor wants the program to end.
+/// Runs `work` until a signal asks the program to exit. It is then dropped, which removes its partial results.
 async fn unless_interrupted<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let mut signals = Signals::new().map_err(|e| Failure::Usage(format!("cannot wait for signals: {e}")))?;
     tokio::select! {
@@ -290,7 +293,7 @@ async fn unless_interrupted<T>(work: impl Future<Output = Result<T, Failure>>) -
     }
 }
 
-/// Writes a backup so that it is there as a whole, checked and durable, or not at all.
+/// Saves a backup atomically: the file is either complete, verified and synced, or absent.
 async fn save(api: &Api, path: &Path, stale: bool) -> Result<BackupInfo, Failure> {
     let cannot = |e: std::io::Error| Failure::Usage(format!("cannot write {}: {e}", path.display()));
     // The backup is verified on disk and then renamed, which would replace a pipe, a device or a link.
@@ -319,7 +322,7 @@ async fn save(api: &Api, path: &Path, stale: bool) -> Result<BackupInfo, Failure
     let file = api.download_backup(stale, begin, take).await?;
     file.sync_all().map_err(cannot)?;
     drop(file);
-    // What is on the disk is checked, not what was in memory.
+    // Verify the file on disk rather than the bytes in memory.
     let info = check(&partial.0).map_err(|failure| {
         Failure::Unreachable(format!("the backup that arrived is not whole: {failure}"))
     })?;
@@ -336,11 +339,12 @@ fn check(path: &Path) -> Result<BackupInfo, Failure> {
     Ok(backup::verify(BufReader::new(file)).map_err(|e| wrong(&e))?.info)
 }
 
-/// Removed with its last use; renamed, there is nothing left to remove.
+/// A temporary file that is removed on drop, unless it has been renamed.
 struct Partial(PathBuf);
 
 impl Partial {
-    /// Empty, and for nobody else: a backup holds the sources of live jobs, which may be signed URLs.
+    /// Creates the file empty and private, because a backup holds the sources of running jobs, which may be signed
+    /// URLs.
     fn create(&self) -> std::io::Result<File> {
         let _ = std::fs::remove_file(&self.0);
         File::options()
@@ -374,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_member_is_replaced() {
+    fn replace_needs_an_existing_member_or_a_completed_replacement() {
         let gone = |id, silent_ms| MemberView {
             silent_ms,
             ..member(id, "follower")
@@ -390,7 +394,8 @@ mod tests {
         for address in ["m4:50051", "m9:50051", "m2:50051"] {
             check(2, address).unwrap();
         }
-        // A repeat of what is done; but a learner at the address is not done, nor is a voter that is gone from it.
+        // Repeating a completed replacement succeeds. It is not complete if the address has only a learner or a silent
+        // voter.
         check(7, "m2:50051").unwrap();
         for address in ["m9:50051", "m4:50051", "m5:50051", "m6:50051"] {
             let why = check(7, address).unwrap_err().to_string();

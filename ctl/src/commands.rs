@@ -1,4 +1,4 @@
-//! What each command does.
+//! Dispatches each command to its module.
 
 use crate::{
     cli::{Cli, Command},

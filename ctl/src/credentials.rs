@@ -1,4 +1,4 @@
-//! The authority that `mooncakectl` trusts and the token that it sends.
+//! The certificate authority that `mooncakectl` trusts and the token that it sends.
 
 use crate::error::Failure;
 use mooncake_api_client::Credentials;
@@ -20,7 +20,7 @@ pub(crate) struct CredentialFlags {
     loaded: OnceLock<Credentials>,
 }
 
-/// An empty variable counts as unset.
+/// Reads an environment variable. An empty one counts as unset.
 fn variable(name: &str) -> Option<std::ffi::OsString> {
     std::env::var_os(name).filter(|value| !value.is_empty())
 }
@@ -32,7 +32,7 @@ impl CredentialFlags {
             .or_else(|| variable("MOONCAKE_CA_FILE").map(Into::into))
     }
 
-    /// Reads the files only once, because they may be pipes.
+    /// Returns the credentials. Their files are read only once, because they may be pipes.
     pub(crate) fn get(&self) -> Result<&Credentials, Failure> {
         if let Some(loaded) = self.loaded.get() {
             return Ok(loaded);
@@ -47,7 +47,8 @@ impl CredentialFlags {
         Ok(self.loaded.get_or_init(|| credentials))
     }
 
-    /// With the token that its file has now. `None` unless that is a regular file.
+    /// Returns the credentials with the token file's current content, or `None` unless the token comes from a regular
+    /// file.
     pub(crate) fn renewed(&self) -> Option<Credentials> {
         let path = self
             .token_file

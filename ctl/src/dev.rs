@@ -36,7 +36,8 @@ const CLUSTER_FILE: &str = "cluster.json";
 const CONFLICT_REMEDY: &str =
     "Stop it, or use other ports (--port-offset N) and another directory (--dir DIR)";
 
-/// The nodes inherit the variables whose names start like this: the user's logins, and what finds them. They are never recorded.
+/// The name prefixes of the environment variables that hold or locate the user's credentials. The nodes inherit these
+/// variables, and `cluster.json` never records them.
 const LOGINS: &[&str] = &[
     "AWS_",
     "AZURE_",
@@ -99,7 +100,7 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// The membership stores the addresses, so other ports need other data.
+    /// The data directory's name includes the port offset, because the stored membership has the masters' addresses.
     fn data_dir_name(&self) -> String {
         format!("{DATA_DIR_PREFIX}{}", self.port_offset)
     }
@@ -153,7 +154,7 @@ async fn serve(
     let endpoints = args
         .addresses(API_PORTS)
         .map(|address| format!("http://{address}"));
-    // Private, because a proxy URL can contain a password.
+    // The file is private, because a proxy URL in it can contain a password.
     let text = format!("{:#}\n", json!({"endpoints": endpoints, "processes": processes}));
     atomic_file::write(&cluster_file, &text, Some(0o600))?;
     wait_until_ready(processes).await?;
@@ -279,7 +280,7 @@ fn specs(args: &Args, dir: &str) -> Result<Vec<Spec>, Failure> {
     Ok(master_specs.chain(client_specs).collect())
 }
 
-/// Prefers the directory of `mooncakectl` to `PATH`, so that the versions match.
+/// Finds an installed program. It prefers the directory of `mooncakectl` to `PATH`, so that the versions match.
 fn find_program(name: &str) -> Result<String, Failure> {
     let sibling = env::current_exe().ok().map(|exe| exe.with_file_name(name));
     let path = env::var_os("PATH").unwrap_or_default();
@@ -324,7 +325,8 @@ fn lock(dir: &Path) -> Result<File, Failure> {
     }
 }
 
-/// Keeps other users from the models that this user's logins have downloaded. `dir` itself may be shared.
+/// Keeps other users from reading the models that were downloaded with this user's credentials. `dir` itself may be
+/// shared.
 fn keep_private(dir: &Path, args: &Args) -> Result<(), Failure> {
     let (logs, data) = (dir.join("logs"), dir.join(args.data_dir_name()));
     let entries = fs::read_dir(dir).map_err(cannot("list", dir))?.flatten();

@@ -1,5 +1,5 @@
-//! Remembers the SHA-256 of large local files, on the evidence that git's index uses: device, inode, size, and the
-//! times of modification and change. The cache is best effort, and can be deleted at any time.
+//! Caches the SHA-256 of large local files. Like git's index, it takes a file for unchanged if its device, inode, size,
+//! modification time and change time are. The cache is best effort, and can be deleted at any time.
 
 use crate::atomic_file;
 use mooncake_proto::digest::Digest;
@@ -11,24 +11,25 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-/// A smaller file is hashed in milliseconds.
+/// The smallest file whose digest is cached. A smaller one is hashed in milliseconds.
 const MIN_BYTES: u64 = 8 << 20;
-/// A file that changed more recently could change again and keep its times, which some filesystems round to 2 s.
+/// How long a file must have been unchanged for its digest to be cached. A newer one could change again and keep its
+/// times, which some filesystems round to 2 s.
 const MIN_AGE: Duration = Duration::from_secs(2);
-/// The oldest entries are deleted beyond this.
+/// The most entries in the cache. Beyond that, the oldest are deleted.
 const MAX_ENTRIES: usize = 4096;
 
 /// A directory with one file per entry.
 pub(crate) struct DigestCache(PathBuf);
 
-/// Differs after any change to a file.
+/// Returns a summary of a file's metadata, which differs after any change to the file.
 pub(crate) fn fingerprint(meta: &Metadata) -> String {
     let times = [meta.mtime(), meta.mtime_nsec(), meta.ctime(), meta.ctime_nsec()];
     format!("{} {} {} {times:?}\n", meta.dev(), meta.ino(), meta.len())
 }
 
 impl DigestCache {
-    /// `None` if it is turned off, or the user has no cache directory.
+    /// Returns the user's cache, or `None` if it is turned off or the user has no cache directory.
     pub(crate) fn of_user() -> Option<Self> {
         let dirs = [
             env::var_os("XDG_CACHE_HOME").map(PathBuf::from),
@@ -50,8 +51,8 @@ impl DigestCache {
         text.strip_prefix(&fingerprint(meta))?.parse().ok()
     }
 
-    /// Whether a digest that is computed from `now` on can be stored. Blocking: it syncs the file, because a write to a
-    /// mapped page updates the file's times only if the page is clean.
+    /// Whether a digest that is computed from `now` on can be stored. This blocks to sync the file, because a write to
+    /// a mapped page updates the file's times only if the page is clean.
     pub(crate) fn admits(file: &File, meta: &Metadata, now: SystemTime) -> bool {
         let changed = UNIX_EPOCH + Duration::new(meta.ctime().max(0) as u64, meta.ctime_nsec() as u32);
         meta.len() >= MIN_BYTES && changed + MIN_AGE <= now && {
@@ -61,7 +62,8 @@ impl DigestCache {
         }
     }
 
-    /// The file was admitted, and has had `meta` since.
+    /// Stores a digest. [`Self::admits`] must have accepted the file, and its metadata must have been `meta` ever
+    /// since.
     pub(crate) fn put(&self, file: &Path, meta: &Metadata, digest: Digest) {
         if let Some(entry) = self
             .entry(file, meta)
@@ -88,8 +90,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_unchanged_file_that_had_settled_is_remembered() {
-        // The temporary directory may be in memory.
+    fn digest_is_cached_only_for_an_unchanged_file_that_is_old_enough() {
+        // Avoid the system's temporary directory, which may be in memory, where digests are not cached.
         let dir = tempfile::tempdir_in(env::current_exe().unwrap().parent().unwrap()).unwrap();
         let (cache, path) = (DigestCache(dir.path().join("cache")), dir.path().join("w.bin"));
         let (file, digest) = (File::create(&path).unwrap(), Digest::sha256(b"w"));
@@ -102,7 +104,7 @@ mod tests {
         cache.put(&path, &meta, digest);
         assert_eq!(cache.get(&path, &meta), Some(digest));
 
-        // An edit that restores the modification time.
+        // Imitate an edit that restores the modification time, so that only the change time differs.
         while file.metadata().unwrap().ctime_nsec() == meta.ctime_nsec() {
             file.set_modified(modified).unwrap();
         }

@@ -24,7 +24,7 @@ use mooncake_proto::{
 use std::{path::Path, time::Duration};
 use tokio::time::timeout;
 
-/// From this size, hashing takes long enough to suggest a faster way.
+/// The model size from which hashing takes long enough that a faster source is suggested.
 const LONG_HASH_BYTES: u64 = 2 << 30;
 /// How long that suggestion may delay the hashing.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -40,7 +40,7 @@ pub(crate) struct Input<'a> {
 }
 
 impl Input<'_> {
-    /// The URL for a node to list or of a staged version, or `None` for a local path.
+    /// Returns the source's URL, which a node lists or which names a staged version. Returns `None` for a local path.
     pub(crate) async fn url(&self, api: &Api) -> Result<Option<String>, Failure> {
         let Some(text) = self.what.to_str().filter(|_| !self.what.exists()).map(str::trim) else {
             return Ok(None);
@@ -58,7 +58,8 @@ impl Input<'_> {
             return Ok(None);
         };
         reject_local_options(self)?;
-        // In `hf download` this flag selects a revision. Here it would put that name on the content of `main`.
+        // In `hf download`, `--revision` selects a revision. Here it would only give that name to the content of
+        // `main`.
         if mooncake_proto::source::hub_name(&source).is_some_and(|name| !name.contains('@'))
             && self.model.revision.is_some()
         {
@@ -152,7 +153,7 @@ fn source_job(args: &DistributeArgs, source: &str, input: &Input<'_>) -> Result<
     Ok(request)
 }
 
-/// Names `file://` if hashing will take long, and a node can list the path.
+/// Suggests a `file://` source if hashing here will take long, and a node can list the path.
 async fn suggest_file_url(api: &Api, args: &DistributeArgs, input: &Input<'_>, tree: &Tree) -> Option<()> {
     // The digest cache is consulted only for a model that is large enough.
     let size_bytes: u64 = tree.files.iter().map(|file| file.size_bytes).sum();
@@ -162,7 +163,8 @@ async fn suggest_file_url(api: &Api, args: &DistributeArgs, input: &Input<'_>, t
     let bytes = Some(manifest::unhashed_bytes(tree)).filter(|bytes| *bytes >= LONG_HASH_BYTES)?;
     let url = url::Url::from_file_path(std::path::absolute(input.what).ok()?).ok()?;
     let mut probe = source_job(args, url.as_str(), input).ok()?;
-    // Under the name of a stored version, the node would read every byte to compare them.
+    // Drop the model's name from the probe. If it named a stored version, the node would read every byte to compare
+    // them.
     (probe.job_id, probe.model, probe.dry_run) =
         (Some(JobId::generate().to_string()), Default::default(), true);
     let _: JobPreview = timeout(PROBE_TIMEOUT, api.create_source_job(&probe))
@@ -192,7 +194,7 @@ async fn from_path(
     }
     let id = args.job_id.clone().or_else(|| request.job_id.take().map(JobId));
     targets::set(args, &mut request)?;
-    // A rerun must find its job, whichever nodes there are now.
+    // Skip the check if the job has an id, because a rerun must find its job whichever nodes exist now.
     if !is_document && id.is_none() {
         targets::check_spelling(api, &request).await?;
     }
@@ -216,7 +218,7 @@ async fn from_path(
     (request.seeds, request.base, request.dry_run) = (args.seeds, base, args.dry_run.then_some(true));
     if args.dry_run {
         let preview: JobPreview = create(api, &request).await?;
-        // A person has already seen the local warnings.
+        // Only the JSON gets the local warnings, because they have already been printed as text.
         let mut whole = preview.clone();
         whole.warnings.extend(warnings);
         output::print(format, &whole, |_| output::preview(&preview));
@@ -247,7 +249,7 @@ pub(crate) fn policy(
     base
 }
 
-/// `job` is set for `distribute`, which can suggest a faster source.
+/// Lists and hashes a local path into a manifest. `job` is set only by `distribute`, which can suggest a faster source.
 pub(crate) async fn hash_local(
     api: &Api,
     args: &Input<'_>,
@@ -279,7 +281,7 @@ pub(crate) async fn hash_local(
     let mut manifest = existing.map_or_else(|| manifest::hash_tree(&tree, args.model), Ok)?;
     if let Some(detached) = args.signature {
         detached.attach(&mut manifest)?;
-        // The version without the signature has other files, so it cannot share the name.
+        // The version without the signature has different files, so the signed one needs its own derived revision.
         if let Some(derived) = manifest
             .revision
             .as_mut()
@@ -291,7 +293,8 @@ pub(crate) async fn hash_local(
     Ok((manifest, tree.warnings))
 }
 
-/// Earlier releases always included metadata. The same command must still name the version that it created then.
+/// Returns the manifest that includes the metadata files, if the cluster already has that version. Earlier releases
+/// always included those files, and the same command must still name the version that it created then.
 async fn existing_with_metadata(
     api: &Api,
     args: &Input<'_>,

@@ -1,4 +1,4 @@
-//! `mooncakectl doctor`: finds common faults and names the cause and remedy of each. It changes nothing.
+//! `mooncakectl doctor`: finds common problems and names the cause and remedy of each. It changes nothing.
 
 mod digests;
 mod hosts;
@@ -51,7 +51,8 @@ const CHECKS: [(&str, Inspect); 13] = [
     ("models", work::models),
 ];
 
-/// The release of each master that the endpoints lead to, by id. A load balancer needs several requests to reach all `count`.
+/// Returns the release of each master behind the endpoints, by master id. Behind a load balancer, it takes several
+/// requests to reach all `count` masters.
 pub(crate) async fn master_versions(cli: &Globals, api: &Api, count: usize) -> BTreeMap<u64, String> {
     let (targets, mut versions) = (probe::Target::all(cli, api), BTreeMap::new());
     for target in targets.iter().cycle().take(8 * count) {

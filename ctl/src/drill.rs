@@ -1,5 +1,5 @@
-//! `cluster drill`: takes the leader away while a job runs and requests go through the operator's endpoint, and judges what
-//! callers and nodes saw.
+//! `cluster drill`: causes a leader failure while a job runs and requests go through the operator's endpoint, and then
+//! evaluates what callers and nodes observed.
 
 mod callers;
 mod events;
@@ -28,7 +28,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use traffic::{Registers, Traffic};
 use verdict::Round;
 
-/// For a look at the cluster, which may land on the failed master.
+/// The timeout of a poll of the cluster's status. It is short, because the poll may reach the failed master.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
 const EXAMPLES: &str = "\
@@ -91,7 +91,7 @@ struct Limits {
     max_staging: Duration,
 }
 
-/// The history of a round is kept in memory.
+/// Parses a duration of at most an hour, because the history of a round is kept in memory.
 fn bounded(text: &str) -> Result<Duration, String> {
     Some(positive_duration(text)?)
         .filter(|duration| *duration <= Duration::from_secs(3600))
@@ -135,7 +135,7 @@ pub(crate) async fn run(cli: &Globals, args: &DrillArgs) -> Result<(), Failure> 
         args,
     };
     let mut signals = Signals::new().map_err(Failure::usage)?;
-    // A lost terminal must not leave a master frozen.
+    // Catch these signals too, because losing the terminal must not leave a master frozen.
     let mut hangup = signal(SignalKind::hangup()).map_err(Failure::usage)?;
     let mut quit = signal(SignalKind::quit()).map_err(Failure::usage)?;
     let mut report = Report::new(
@@ -180,7 +180,7 @@ pub(crate) async fn run(cli: &Globals, args: &DrillArgs) -> Result<(), Failure> 
     }
 }
 
-/// The leader's view, if the cluster can lose a master.
+/// Returns the leader's view, or fails if the cluster cannot tolerate the loss of a master.
 async fn check_safe(api: &Api) -> Result<ClusterReport, Failure> {
     match api.confirmed_tolerance().await? {
         (0, _) => Err(Failure::usage(
@@ -213,7 +213,7 @@ struct Drill<'a> {
     cli: &'a Globals,
     args: &'a DrillArgs,
     api: &'a Api,
-    /// Has a short timeout.
+    /// A client with a short timeout, for polling the cluster's status.
     poller: Api,
     fault: Fault,
     registers: Registers<'a>,
@@ -238,7 +238,8 @@ impl Drill<'_> {
             if has_failed {
                 break;
             }
-            // Nodes would take the next round's files from this copy. The end of the drill reports a failure of this.
+            // Delete the model, or nodes would reuse its files in the next round. If this fails, the final cleanup
+            // reports it.
             let _ = self.jobs.remove().await;
         }
         Ok(())
@@ -260,7 +261,7 @@ impl Drill<'_> {
         ))
     }
 
-    /// Returns what could not be undone, each with what to do.
+    /// Undoes the drill's changes. Returns a description and a remedy for each one that it could not undo.
     async fn clean_up(&self) -> Vec<String> {
         let mut leftovers = Vec::from_iter(
             self.fault

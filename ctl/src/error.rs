@@ -33,17 +33,17 @@ pub(crate) enum Failure {
     /// The job ended as `failed` or `canceled`, or a drain did not finish. Exit code 1.
     #[error("{0}")]
     Job(String),
-    /// What was asked for cannot be done as asked: files that cannot be read, options that do not fit.
-    /// Exit code 2.
+    /// The command is invalid as given, such as with unreadable files or conflicting options. Exit code 2.
     #[error("{0}")]
     Usage(String),
-    /// A master answered that it will not do it. Exit code 2.
+    /// A master refused the request. Exit code 2.
     #[error("{}", problem_text(.0))]
     Refused(Box<Problem>),
-    /// No master gave an answer that could be used. Exit code 3.
+    /// No master gave a usable response. Exit code 3.
     #[error("{0}")]
     Unreachable(String),
-    /// A signal came; what was begun is undone. Exit code 128 and the signal's number, as of a shell.
+    /// A signal interrupted the command, and its partial work was undone. Exit code 128 plus the signal's number, as in
+    /// a shell.
     #[error("stopped by signal {0}; nothing is left behind")]
     Interrupted(i32),
 }
@@ -67,7 +67,7 @@ impl From<mooncake_model_files::Error> for Failure {
 }
 
 impl Failure {
-    /// A one-line usage error that may contain outside text.
+    /// Creates a one-line usage error. The message is escaped, because it may contain untrusted text.
     pub(crate) fn usage(message: impl std::fmt::Display) -> Self {
         Self::Usage(escape(&message.to_string()).into())
     }
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_fault_of_a_refused_request_is_shown() {
+    fn every_validation_error_of_a_refused_request_is_shown() {
         let fault = |pointer: &str| Fault {
             pointer: pointer.into(),
             code: "missing".into(),

@@ -44,14 +44,15 @@ use turn::Stop;
 use url::Url;
 use version::Store;
 
-/// For a node that cannot say when its catalog changes, and while it is away.
+/// How often the catalog is read from a node that does not support long polls, or that is unreachable.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Between two looks at the catalog file's metadata, and the most that are made before it is read anyway.
+/// How often the catalog file's metadata is checked. After [`MAX_STATS`] checks, the file is read even if it looks
+/// unchanged.
 const STAT_INTERVAL: Duration = Duration::from_millis(25);
 const MAX_STATS: u32 = 40;
-/// A node responds within a second.
+/// The timeout of a long poll for the catalog. A node responds within a second.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(3);
-/// For the last report before the exit.
+/// The timeout for each step of the exit: the last check of the engine, and the last report to the node.
 const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
 const REFUSAL_PAUSE: Duration = Duration::from_secs(1);
 
@@ -144,7 +145,7 @@ fn parse_server(text: &str) -> Result<Url, String> {
         .ok()
         .filter(|url| url.username().is_empty() && url.password().is_none());
     let mut url = url.ok_or("expected a URL such as http://127.0.0.1:30000, without credentials")?;
-    // OpenAI clients are given the server's address with this ending.
+    // Strip `/v1`, which ends the server's address in the settings of OpenAI clients.
     let path = url
         .path()
         .trim_end_matches('/')
@@ -160,7 +161,7 @@ pub(crate) async fn run(cli: &Globals, Command::Follow(args): &Command) -> Resul
         Some(root) => Source::Root(std::path::absolute(root).map_err(Failure::usage)?),
         None => node().map(|(url, api)| Source::Node(url, api))?,
     };
-    // A wrong token or path is an error now, and later only something to wait out.
+    // A wrong token or path is fatal at the start. Later, such errors are retried.
     let _ = source.catalog(Duration::ZERO).await?;
     let mut signals = Signals::new().map_err(Failure::usage)?;
     let (engine, mut api, mut reader) = (Engine::new(args)?, node()?.1, Reader::new(cli, source));
@@ -189,12 +190,13 @@ pub(crate) async fn run(cli: &Globals, Command::Follow(args): &Command) -> Resul
     let stop = async {
         signals.next().await;
         let (report, was_loading) = (latest.borrow().clone(), *is_reloading.borrow());
-        // A supervisor may be stopping this process because the engine has just crashed. One that is merely slow is up.
+        // Check whether the engine is up, because a supervisor may be stopping this process after the engine has
+        // crashed. A slow engine counts as up.
         let responds = tokio::spawn(async move {
             let Some(server) = server else { return true };
             !matches!(timeout(FAREWELL_TIMEOUT, server.observe()).await, Ok(Err(_)))
         });
-        // A server may be paused. A command is killed.
+        // Finish a server's reload, because exiting now could leave it paused. An `--exec` command is simply killed.
         if is_server && was_loading {
             note("finishing the reload first. Another signal stops now");
             tokio::select! {
@@ -224,7 +226,8 @@ pub(crate) async fn run(cli: &Globals, Command::Follow(args): &Command) -> Resul
     Ok(())
 }
 
-/// Nothing would ever wait for a misspelled node. Only the masters can tell, so without them this is skipped.
+/// Warns of nodes in `--spans` that do not exist, because `follow` would never wait for them. Only the masters know the
+/// nodes, so this is skipped without an endpoint.
 async fn check_spans(cli: &Globals, spans: &[NodeId]) {
     let api = (!spans.is_empty() && cli.has_endpoint())
         .then(|| cli.api().ok())
@@ -242,12 +245,12 @@ async fn check_spans(cli: &Globals, spans: &[NodeId]) {
     }
 }
 
-/// Reads the node's catalog again and again.
+/// Reads the node's catalog whenever it may have changed.
 struct Reader<'a> {
     cli: &'a Globals,
     source: Source,
     latest: Option<Store>,
-    /// Of the catalog file when it was last read.
+    /// The catalog file's inode and the nanoseconds of its modification time, when it was last read.
     stamp: Option<(u64, i64)>,
     problem: Problem,
 }
@@ -263,7 +266,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Returns when the catalog may have changed, and after about a second at the latest.
+    /// Waits until the catalog may have changed, but at most about a second. Returns the catalog if a long poll has
+    /// delivered it.
     async fn changed(&mut self) -> Option<Store> {
         let stamp = |root: &Path| {
             root.join(catalog::FILE)
@@ -294,7 +298,7 @@ impl<'a> Reader<'a> {
         None
     }
 
-    /// While the node is away, its last catalog still holds.
+    /// Waits for the next catalog. While the node is unreachable, it returns the last one again.
     async fn next(&mut self) -> &Store {
         loop {
             if let Some(store) = self.changed().await {
@@ -315,7 +319,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The token may have been replaced in its file.
+/// Reconnects with the current content of the token file, in case the token has been replaced.
 fn renew(cli: &Globals, api: &mut Api) {
     let urls = Vec::from_iter(api.clients().map(|(url, _)| url.clone()));
     let renewed = cli
@@ -378,7 +382,7 @@ async fn report(cli: &Globals, node: &mut Api, mut reports: watch::Receiver<Opti
                 )
             }));
         }
-        // A node that has restarted knows no engine until it hears of it.
+        // After a failure, resend the report soon: a restarted node knows no engines until they report to it.
         let interval = problem
             .0
             .as_ref()

@@ -1,4 +1,4 @@
-//! `jobs …`.
+//! The `jobs` commands.
 
 mod args;
 
@@ -17,11 +17,12 @@ use mooncake_proto::{
     ids::JobId,
 };
 
-/// Jobs that an ambiguous prefix lists.
+/// The most jobs that the error for an ambiguous id prefix lists.
 const MAX_CANDIDATES: usize = 10;
-/// Jobs with the prefix among which UUIDs are sought.
+/// The most jobs with a given id prefix that are searched for UUIDs.
 const MAX_SEARCHED: u32 = 1000;
-/// A pipeline's own id, such as `1`, would too easily be the start of a UUID.
+/// The shortest abbreviation of a UUID. A pipeline's own short id, such as `1`, would too easily match the start of
+/// one.
 const MIN_PREFIX_CHARS: usize = 4;
 
 pub(crate) async fn run(cli: &Globals, command: &JobsCommand) -> Result<(), Failure> {
@@ -45,7 +46,7 @@ pub(crate) async fn run(cli: &Globals, command: &JobsCommand) -> Result<(), Fail
                 created_since: since.map(|time| time.to_string()),
             };
             let mut page = api.jobs(&filter, *limit).await?;
-            // It may be a name as other commands print it.
+            // The filter may be a model's name as other commands print it, rather than its id.
             if let Some(text) = model_id.as_ref().filter(|_| page.jobs.is_empty())
                 && let Some(id) = crate::models::find_id(api, text).await?
             {

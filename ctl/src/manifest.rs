@@ -79,7 +79,7 @@ pub(crate) fn run(
 pub(crate) fn create(path: &Path, args: &ModelArgs, filter: &FilterArgs) -> Result<ManifestSpec, Failure> {
     let tree = list(path, self::filter(filter)?, args)?;
     output::warn(&tree.warnings);
-    // Equal files must give an equal document.
+    // Drop the listing's details, so that equal files always give an equal document.
     hash_tree(&tree, args).map(|spec| ManifestSpec {
         listing: None,
         ..spec
@@ -96,7 +96,7 @@ pub(crate) fn list(path: &Path, filter: Filter, args: &ModelArgs) -> Result<Tree
     Ok(tree)
 }
 
-/// Each file and its SHA-256, sorted by path.
+/// Hashes the files, and returns each with its SHA-256, sorted by path.
 pub(crate) fn hash_files<'a>(
     tree: &'a Tree,
     cache: Option<&DigestCache>,
@@ -166,7 +166,7 @@ fn version(meta: &Metadata) -> (u64, Option<SystemTime>) {
     (meta.len(), meta.modified().ok())
 }
 
-/// SHA-256 of a file that nobody changes meanwhile.
+/// Returns a file's SHA-256. Fails if the file changes meanwhile.
 pub(crate) fn hash(
     found: &LocalFile,
     cache: Option<&DigestCache>,
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_in_the_folder_is_in_the_manifest() {
+    fn manifest_lists_every_file_in_the_directory() {
         let (_dir, root) = folder();
         let spec = create(&root, &ModelArgs::default(), &FilterArgs::default()).unwrap();
         assert_eq!(
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn the_revision_is_the_content() {
+    fn default_revision_is_derived_from_the_content() {
         let (_dir, root) = folder();
         let revision = |root: &Path| {
             create(root, &ModelArgs::default(), &FilterArgs::default())
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_keep_odd_names() {
+    fn urls_preserve_unusual_file_names() {
         let (_dir, root) = folder();
         let args = ModelArgs {
             url_prefix: Some(Url::parse("https://store/m%20x/").unwrap()),
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn folders_that_are_none() {
+    fn missing_or_empty_directory_and_control_characters_in_names_are_errors() {
         let (dir, root) = folder();
         std::assert_matches!(
             create(

@@ -1,4 +1,4 @@
-//! `models …`.
+//! The `models` commands.
 
 mod args;
 mod name;
@@ -124,7 +124,7 @@ async fn get(api: &Api, name: &ModelName, format: Format) -> Result<(), Failure>
     Ok(())
 }
 
-/// A deletion goes ahead where a prune would not.
+/// Warns of everything that would keep a prune from deleting the version. A deletion goes ahead regardless.
 fn warn_of_holds(plan: &ModelDeleted) {
     for Hold { kind, detail } in &plan.kept_by {
         note(match kind {
@@ -139,7 +139,7 @@ fn warn_of_holds(plan: &ModelDeleted) {
     }
 }
 
-/// A sentence for each pin that keeps the version only for rollback.
+/// Returns advice on how to release the version, for each pin that keeps it only for rollback.
 async fn release_advice(api: &Api, model: &ModelRef) -> String {
     let pins = api.pins().await.map(|list| list.pins).unwrap_or_default();
     let pins = pins
@@ -188,7 +188,7 @@ async fn delete(api: &Api, args: &DeleteArgs, format: Format) -> Result<(), Fail
     if !args.yes {
         confirm(&output::deleted(&plan))?;
     } else if !name::has_revision(&args.name.model, model) {
-        // Otherwise a script that runs twice could delete a second version.
+        // Require the full revision. Otherwise a script that runs twice could delete a second version.
         return Err(Failure::usage(format!(
             "--yes requires the full revision: {}@{}",
             model.model_id, model.revision
@@ -208,11 +208,11 @@ async fn delete(api: &Api, args: &DeleteArgs, format: Format) -> Result<(), Fail
     Ok(())
 }
 
-/// Makes the deletion for which a dry run of `request` gave `plan`.
+/// Performs the deletion. `plan` is the result of a dry run of `request`.
 async fn commit(api: &Api, mut request: DeleteModel, plan: ModelDeleted) -> Result<ModelDeleted, Failure> {
     request.dry_run = false;
     match api.delete_model(&request).await {
-        // It existed for the dry run, so an attempt whose response was lost has deleted it.
+        // The model existed for the dry run, so an attempt whose response was lost has deleted it.
         Err(e) if e.is(ProblemCode::ModelNotFound) => Ok(ModelDeleted {
             dry_run: false,
             ..plan
@@ -221,7 +221,7 @@ async fn commit(api: &Api, mut request: DeleteModel, plan: ModelDeleted) -> Resu
     }
 }
 
-/// [`report_pending`], which counts every node as pending if the masters do not respond.
+/// Like [`report_pending`], but counts every node as pending if the masters do not respond.
 async fn await_removal(api: &Api, deleted: &[ModelDeleted], timeout: Option<Duration>) -> Vec<NodeId> {
     let timeout = api.max_wait.or(timeout).unwrap_or(REMOVAL_WAIT);
     report_pending(api, deleted, timeout).await.unwrap_or_else(|e| {

@@ -1,4 +1,4 @@
-//! `nodes …`.
+//! The `nodes` commands.
 
 mod args;
 mod drain;
@@ -24,7 +24,7 @@ use mooncake_proto::{
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Nodes for which a command has a request in flight.
+/// The most nodes for which a command has a request in flight.
 const CONCURRENT_NODES: usize = 16;
 
 pub(crate) async fn run(api: &Api, command: Option<&NodesCommand>, format: Format) -> Result<(), Failure> {

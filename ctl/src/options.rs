@@ -70,7 +70,7 @@ impl Globals {
         self.endpoints.iter().any(Option::is_some)
     }
 
-    /// The endpoints in order; an empty variable or list is as good as none.
+    /// Returns the endpoints in order, or the default one. An empty variable or list counts as unset.
     pub(crate) fn endpoints(&self) -> Vec<Url> {
         let given: Vec<Url> = self.endpoints.iter().flatten().cloned().collect();
         if given.is_empty() {
@@ -221,7 +221,8 @@ pub(crate) fn parse_node(text: &str) -> Result<NodeId, String> {
     NodeId::parse(text.trim())
 }
 
-/// Also accepts a host without a port, which `nodes::complete` replaces before the command runs.
+/// Parses a node id. It also accepts a host without a port, which `nodes::complete` turns into an id before the command
+/// runs.
 pub(crate) fn parse_node_or_host(text: &str) -> Result<NodeId, String> {
     match NodeId::is_host(text.trim()) {
         true => Ok(NodeId(text.trim().into())),

@@ -1,5 +1,5 @@
-//! What people see: tables, numbers, colour, progress bars. Colour and bars only on a terminal; `NO_COLOR` is
-//! honoured.
+//! Human-readable output: tables, numbers, colour and progress bars. Colour and bars appear only on a terminal, and
+//! `NO_COLOR` is honoured.
 
 mod fit;
 mod jobs;
@@ -68,7 +68,7 @@ pub(crate) fn time(text: &str) -> String {
     }
 }
 
-/// A version by the label that the masters gave it, or with `-o wide` by its whole name.
+/// Names a version by the label that the masters gave it, or with `-o wide` by its full name.
 pub(crate) fn version(model: &ModelRef, label: &str) -> String {
     match label {
         _ if is_wide() => model.to_string(),
@@ -77,7 +77,7 @@ pub(crate) fn version(model: &ModelRef, label: &str) -> String {
     }
 }
 
-/// A reader that has seen enough (`mooncakectl … | head`) ends this program silently, as it ends others.
+/// Makes the program exit silently when its output pipe closes, as in `mooncakectl … | head`.
 pub(crate) fn die_on_closed_pipe() {
     std::panic::set_hook({
         let usual = std::panic::take_hook();
@@ -99,7 +99,7 @@ fn is_dumb_terminal() -> bool {
     std::env::var_os("TERM").is_some_and(|term| term == "dumb")
 }
 
-/// Red where standard error is a terminal.
+/// Colours the text red, if standard error is a terminal.
 pub(crate) fn red_on_stderr(text: &str) -> String {
     if std::io::stderr().is_terminal() && !no_color() {
         format!("\x1b[31;1m{text}\x1b[0m")
@@ -108,12 +108,12 @@ pub(crate) fn red_on_stderr(text: &str) -> String {
     }
 }
 
-/// Whether somebody looks at standard error.
+/// Whether standard error is a terminal that can show progress bars.
 pub(crate) fn is_live() -> bool {
     std::io::stderr().is_terminal() && !is_dumb_terminal()
 }
 
-/// A bar over bytes; hidden where nobody looks.
+/// Creates a progress bar that counts bytes. It is hidden unless standard error is a terminal.
 pub(crate) fn bytes_bar(total: u64, what: &'static str) -> ProgressBar {
     let bar = ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::stderr());
     let style = "{msg} {bar:30} {bytes}/{total_bytes} {bytes_per_sec} {eta} left";
@@ -121,7 +121,7 @@ pub(crate) fn bytes_bar(total: u64, what: &'static str) -> ProgressBar {
     bar.with_message(what)
 }
 
-/// Whole per cent, 100 only when everything is there.
+/// Returns a whole percentage, which is 100 only when everything is done.
 pub(crate) fn percent(done: u64, total: u64) -> u64 {
     if total == 0 {
         100
@@ -130,7 +130,7 @@ pub(crate) fn percent(done: u64, total: u64) -> u64 {
     }
 }
 
-/// The lower-case name that JSON has.
+/// Returns the lower-case name under which the value is serialized to JSON.
 pub(crate) fn name(value: impl Serialize) -> String {
     match serde_json::to_value(value) {
         Ok(serde_json::Value::String(name)) => name,
@@ -138,7 +138,7 @@ pub(crate) fn name(value: impl Serialize) -> String {
     }
 }
 
-/// Prints `value` as JSON or as what `table` makes of it.
+/// Prints `value` as JSON, or as the text that `table` renders from it.
 pub(crate) fn print<T: Serialize>(format: Format, value: &T, table: impl FnOnce(&T) -> String) {
     println!("{}", formatted(format, value, table));
 }
@@ -184,7 +184,7 @@ fn warning_lines(warnings: &[Warning]) -> String {
         .collect()
 }
 
-/// The first few items, escaped, and the number of the others.
+/// Lists the first few items, escaped, followed by the number of the others.
 pub(crate) fn names(items: impl IntoIterator<Item = impl Display>) -> String {
     const SHOWN: usize = 10;
     let mut items = items.into_iter();
@@ -200,7 +200,7 @@ pub(crate) fn names(items: impl IntoIterator<Item = impl Display>) -> String {
     }
 }
 
-/// A label and its escaped value.
+/// Formats a line with a label and its escaped value.
 pub(crate) fn line(label: &str, value: impl Display) -> String {
     format!("{label:7} {}\n", escape(&value.to_string()))
 }
@@ -219,7 +219,7 @@ fn shown(text: Option<&str>) -> &str {
     text.unwrap_or("-")
 }
 
-/// `cluster status`.
+/// Renders the output of `cluster status`.
 pub(crate) fn cluster(status: &ClusterStatus) -> String {
     let leader = status
         .leader_id
@@ -250,7 +250,7 @@ pub(crate) fn cluster(status: &ClusterStatus) -> String {
     text + "\n" + &render(t)
 }
 
-/// `cluster status`, followed by each problem and its remedy.
+/// Renders the output of `cluster status`, followed by each problem and its remedy.
 pub(crate) fn cluster_report(report: &ClusterReport) -> String {
     let mut text = cluster_health(report).trim_end().to_owned();
     match report.failure_tolerance {
@@ -295,7 +295,7 @@ pub(crate) fn cut_off_nodes(report: &ClusterReport) -> String {
     )
 }
 
-/// `cluster status`, headed by a warning if there is no quorum.
+/// Renders the output of `cluster status`, headed by a warning if there is no quorum.
 fn cluster_health(report: &ClusterReport) -> String {
     let status = &report.status;
     if report.has_quorum != Some(false) {
@@ -316,7 +316,8 @@ fn cluster_health(report: &ClusterReport) -> String {
     )
 }
 
-/// A second is nothing: it is many heartbeats, but a busy machine is late now and then.
+/// Shows how long a master has been silent, in red from one second on. Less is normal, because a busy machine sometimes
+/// delays its heartbeats.
 fn silence_cell(silent_ms: Option<u64>) -> Cell {
     match silent_ms {
         None => cell("-"),
@@ -325,7 +326,7 @@ fn silence_cell(silent_ms: Option<u64>) -> Cell {
     }
 }
 
-/// `cluster snapshot status`, and the end of `save`.
+/// Describes a backup, for `cluster snapshot status` and `cluster snapshot save`.
 pub(crate) fn backup(info: &BackupInfo) -> String {
     format!(
         "cluster   {}\ntaken     {} by master {} ({})\nlog       index {}, term {}\njobs      {} ({} not ended)\n\
@@ -346,7 +347,7 @@ pub(crate) fn backup(info: &BackupInfo) -> String {
     )
 }
 
-/// The end of every change of the masters.
+/// Renders the result of a membership change, followed by the cluster's status.
 pub(crate) fn membership(answer: &MembershipAnswer) -> String {
     format!("{}\n\n{}", escape(&answer.detail), cluster(&answer.cluster))
 }

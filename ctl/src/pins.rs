@@ -1,4 +1,4 @@
-//! `pin …` and `apply`.
+//! The `pin` commands and `apply`.
 
 mod apply;
 mod args;
@@ -42,15 +42,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The pause between two looks at a watched pin grows from the first to the second, which is shorter than the first retry
-/// delay, so that `--watch` sees a failure.
+/// The first pause between polls of a watched pin. It grows to [`POLL_INTERVAL`], which is shorter than the masters'
+/// first retry delay, so that `--watch` sees a failure.
 const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// Between two looks at the jobs of a watched pin.
+/// The interval between reads of the waiting reasons of a watched pin's jobs.
 const REASONS_INTERVAL: Duration = Duration::from_secs(2);
-/// Tries of an update while the leader keeps switching the pin.
+/// The most attempts at an update that conflicts because the leader keeps switching the pin.
 const MAX_TRIES: usize = 3;
-/// Jobs of one pin whose reasons are read.
+/// The most jobs of one pin whose waiting reasons are read.
 const MAX_JOBS: usize = 16;
 
 pub(crate) async fn run(cli: &Globals, command: &Command) -> Result<(), Failure> {
@@ -170,7 +170,7 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
                 engine_health,
                 ..
             } = api.pin(name).await?;
-            // The previous version may have failed too.
+            // A stuck rollout returns to the good version by default, because the previous version may have failed too.
             let is_stuck =
                 rollout.reloads_stopped.is_some() || engine_health.is_some_and(|it| it.budget_spent);
             let good = rollout.good_version.filter(|_| is_stuck && to_revision.is_none());
@@ -230,7 +230,7 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
     Ok(())
 }
 
-/// Such a source changes only the pin's settings.
+/// Whether the source is the pin itself, in which case an update changes only its settings.
 fn names_itself(pin: &str, source: &Path) -> bool {
     source.to_string_lossy().trim().strip_prefix(PIN_SCHEME) == Some(pin)
 }
@@ -240,7 +240,8 @@ fn has_good_version_beyond(PinDetails { pin, rollout, .. }: &PinDetails, keep: u
     beyond.any(|old| Some(&old.model_ref) == rollout.good_version.as_ref())
 }
 
-/// The masters have no dry run of a rollback, so this does not check the caller's rights.
+/// Prints what a rollback would do. The masters have no dry run of a rollback, so this does not check the caller's
+/// rights.
 fn preview_rollback(
     pin: &PinView,
     owner: Option<&str>,
@@ -273,7 +274,7 @@ fn preview_rollback(
     Ok(())
 }
 
-/// Lifts the hold. Without one there is nothing to do, so the command is safe to rerun.
+/// Promotes a held update. Without a hold there is nothing to do, so the command is safe to rerun.
 async fn promote(api: &Api, name: &str, revision: Option<&str>) -> Result<PinView, Failure> {
     let PinDetails {
         pin,
@@ -300,7 +301,7 @@ async fn promote(api: &Api, name: &str, revision: Option<&str>) -> Result<PinVie
     Ok(api.apply_pin(&request).await?.pin)
 }
 
-/// How the pin's versions were requested. Only a table shows that, and it can do without.
+/// Reads how the pin's versions were requested. Only the table output shows that, and an error leaves it out.
 async fn origins(api: &Api, name: &str, format: Format) -> Vec<VersionOrigin> {
     match format {
         Format::Table => api
@@ -335,13 +336,13 @@ async fn reasons(api: &Api, pin: &PinView) -> Vec<Wait> {
 /// A request, and what `send` needs to know about it.
 struct Request {
     pin: PinRequest,
-    /// The pin's settings before it.
+    /// The pin's settings before the request.
     earlier: Option<PinSpec>,
-    /// The version whose rollout had stopped before it.
+    /// The version whose rollout had stopped before the request.
     stopped: Option<ModelRef>,
-    /// About local files. They have been printed.
+    /// Warnings about local files, which have already been printed.
     warnings: Vec<Warning>,
-    /// Another request follows, which prints the warnings.
+    /// Suppresses the masters' warnings, because another request follows that prints them.
     is_quiet: bool,
 }
 
@@ -365,7 +366,7 @@ pub(crate) fn has_version(pin: &PinView, manifest: &ManifestSpec) -> bool {
         .any(|(_, version)| version.model_ref.components().map(|(_, part)| Some(part)) == wanted)
 }
 
-/// The request without its settings, and the pin as it is now.
+/// Builds the request without its settings. Also returns the pin as it is now.
 async fn request(
     api: &Api,
     name: &str,
@@ -378,7 +379,7 @@ async fn request(
     request_for(api, content, api.find_pin(name).await?, source, args, signature).await
 }
 
-/// [`request`] for the result of [`content`], and the pin as it is now.
+/// Like [`request`], but takes the result of [`content`] and the pin as it is now.
 async fn request_for(
     api: &Api,
     (mut pin, warnings): (PinRequest, Vec<Warning>),
@@ -398,7 +399,8 @@ async fn request_for(
         .filter(|it| it.rollout.reloads_stopped.is_some());
     let stopped = stopped.map(|it| it.pin.current.model_ref.clone());
     let existing = existing.map(|details| details.pin);
-    // The master sees only names and sizes, whereas these warnings come from the files' content.
+    // Check completeness here, because these warnings come from the files' content, and the master sees only names and
+    // sizes.
     if let Some((warning, manifest)) = warnings
         .iter()
         .find(|w| is_incomplete(w))
@@ -411,7 +413,8 @@ async fn request_for(
             warning.detail
         )));
     }
-    // Going by names, the master would refuse a checkpoint with fewer shards than they announce.
+    // The master judges by file names, so it would refuse a checkpoint with fewer shards than their names announce,
+    // even if the local check has found it complete.
     let files = pin
         .manifest
         .iter()
@@ -435,7 +438,7 @@ async fn request_for(
     }
     pin.base = models::find_base(api, args.base.as_deref()).await?;
     pin.allow_incomplete = args.allow_incomplete || is_vouched_for;
-    // These are set only if they change something, because `apply` lists the changes from them.
+    // These fields are set only if they change something, because `apply` lists the changes from them.
     pin.min_ready = args.min_ready.filter(|wanted| *wanted != min_ready);
     pin.keep_last_copy = args.keep_last_copy.filter(|keep| *keep != keeps_last_copy);
     pin.max_reloading = args.max_reloading.filter(|wanted| Some(*wanted) != max_reloading);
@@ -529,7 +532,7 @@ fn typed_request(source: &Path, args: &PinArgs) -> VersionRequest {
     request.without_secrets()
 }
 
-/// A path as others can understand it.
+/// Makes a path absolute, so that it keeps its meaning for other users.
 fn absolute(path: &Path) -> String {
     let absolute = std::path::absolute(path).unwrap_or_else(|_| path.into());
     absolute.to_string_lossy().into()
@@ -540,7 +543,8 @@ async fn send(api: &Api, mut request: Request, change: ChangeArgs) -> Result<(Pi
     let mut tries = 1;
     let mut applied: PinApplied = loop {
         match api.apply_pin(&request.pin).await {
-            // The generation guards the settings, but it also changes when an earlier update becomes current.
+            // The generation protects against concurrent changes of the settings, but it also changes when an earlier
+            // update becomes current.
             Err(error)
                 if error.is(ProblemCode::PinConflict)
                     && request.pin.if_generation > Some(0)
@@ -567,7 +571,7 @@ async fn send(api: &Api, mut request: Request, change: ChangeArgs) -> Result<(Pi
     if keeps_version && !(request.pin.resume_reloads || request.is_quiet || change.dry_run) {
         note(output::stop_warning(&api.pin(&applied.pin.name).await?));
     }
-    // Those about a manifest's files were shown when it was made.
+    // Warnings about a manifest's files were already shown when the manifest was made.
     let is_new =
         |warning: &&Warning| !request.is_quiet && (request.pin.manifest.is_none() || !is_incomplete(warning));
     warn(&Vec::from_iter(applied.warnings.iter().filter(is_new).cloned()));
@@ -638,7 +642,7 @@ async fn finish(
     api.within_max_wait(&subject, wait).await
 }
 
-/// The most recently current version of this step.
+/// Returns the version with this training step that was current most recently.
 fn version_of_step(pin: &PinView, origins: &[VersionOrigin], step: u64) -> Result<ModelRef, Failure> {
     let kept = [&pin.current].into_iter().chain(&pin.previous);
     let steps =
@@ -653,7 +657,7 @@ fn version_of_step(pin: &PinView, origins: &[VersionOrigin], step: u64) -> Resul
     })
 }
 
-/// During an update, the default is the version that is still current.
+/// Chooses the version to roll back to. During an update, the default is the version that is still current.
 async fn rollback_target(
     api: &Api,
     pin: &PinView,
@@ -693,7 +697,8 @@ async fn rollback_target(
     }
 }
 
-/// Those of `versions` that a revision, branch, tag or full name means. The first one supplies the model id.
+/// Returns the `versions` that a revision, branch, tag or full name refers to. The first of `versions` supplies the
+/// model id.
 async fn matching<'a>(
     api: &Api,
     versions: &[&'a ModelRef],
@@ -718,7 +723,8 @@ async fn matching<'a>(
             );
         }
     }
-    // A pin moves its name only when the version becomes current.
+    // Fall back to the names under which the versions were requested, because a pin moves a branch or tag only when its
+    // version becomes current.
     if matching.is_empty() {
         let typed = mooncake_proto::source::hub_name(revision).unwrap_or(revision);
         let is_meant = |origin: &&VersionOrigin| {
@@ -733,8 +739,8 @@ async fn matching<'a>(
     Ok(matching)
 }
 
-/// Waits until the pin is ready with the version that it wants now. A change waits only for as many nodes as
-/// the pin had then, because nodes that keep joining would otherwise never let it end.
+/// Waits until the pin is ready with the version that it wants now. After a change, it waits only for as many nodes as
+/// the pin had at that time, because nodes that keep joining would otherwise never let the wait end.
 async fn poll(api: &Api, pin: PinView, change: Change) -> Result<PinView, Failure> {
     let (name, model) = (&pin.name, &pin.wanted().model_ref);
     let failed = |why: String| Err(Failure::Job(escape(&format!("pin {name} {why}")).into()));

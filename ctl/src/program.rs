@@ -42,7 +42,8 @@ fn fail(failure: &Failure) -> ExitCode {
     ExitCode::from(failure.exit_code())
 }
 
-/// Decided without the parser, whose own errors must be JSON too.
+/// Whether the command line asks for JSON. This does not use the parser, because the parser's own errors must be JSON
+/// too.
 fn asks_for_json() -> bool {
     let arguments = std::env::args_os()
         .skip(1)

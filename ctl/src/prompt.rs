@@ -3,7 +3,7 @@
 use crate::error::Failure;
 use std::io::IsTerminal;
 
-/// Asks a yes-or-no question on the terminal. Without one, the error ends with `remedy`.
+/// Asks a yes-or-no question on the terminal. Without a terminal, it fails with an error that ends with `remedy`.
 pub(crate) fn confirm(question: &str, remedy: &str) -> Result<bool, Failure> {
     if !std::io::stdin().is_terminal() {
         return Err(Failure::usage(format!(

@@ -34,12 +34,12 @@ use std::{
 use tokio::time::sleep;
 pub(crate) use {files::Files, upload::Uploader};
 
-/// The pause between two looks at the job doubles while nothing changes.
+/// The first pause between polls of the job. It doubles up to [`MAX_POLL`] while nothing changes.
 const FIRST_POLL: Duration = Duration::from_millis(10);
 const MAX_POLL: Duration = Duration::from_millis(500);
-/// How long masters or nodes that have gone away are waited for.
+/// How long to wait for masters or nodes that have become unreachable.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Jobs in a row that may fail without a byte having been sent.
+/// How many jobs in a row may fail without a byte having been sent.
 const MAX_IDLE_JOBS: u32 = 3;
 
 #[derive(Debug, clap::Subcommand)]
@@ -102,7 +102,7 @@ struct Pushed {
     model_ref: ModelRef,
     job_id: JobId,
     size_bytes: u64,
-    /// As they were on the wire.
+    /// The bytes that were sent, after compression.
     sent_bytes: u64,
     copies: u64,
     pin: Option<String>,
@@ -117,7 +117,7 @@ pub(crate) async fn run(cli: &Globals, Command::Push(args): &Command) -> Result<
     Ok(())
 }
 
-/// A dry run prints its preview and returns `None`.
+/// Runs the push. A dry run prints its preview and returns `None`.
 async fn push(cli: &Globals, args: &PushArgs) -> Result<Option<Pushed>, Failure> {
     let (api, format, options) = (&cli.api()?, cli.format(&args.output), &args.options);
     check_options(args)?;
@@ -164,7 +164,8 @@ async fn push(cli: &Globals, args: &PushArgs) -> Result<Option<Pushed>, Failure>
         )));
     }
     let files = Files::take(&mut manifest);
-    // If the earlier version has such a mistake too, the pin's loader evidently accepts it.
+    // A saving mistake matters only if it is new. If the earlier version has one too, the pin's loader evidently
+    // accepts it.
     let is_regression = || {
         existing.as_ref().is_some_and(|pin| !has_version(pin, &manifest))
             && base_files.as_ref().is_none_or(|base| base.mistake().is_none())
@@ -205,7 +206,7 @@ async fn push(cli: &Globals, args: &PushArgs) -> Result<Option<Pushed>, Failure>
     };
     let superseded = pin.is_some() && update.is_none();
     if superseded {
-        // No node needs it.
+        // No node needs a superseded version, so cancel its job.
         let _ = api.cancel_job(&push.job).await;
         if args.until_loaded {
             return Err(Failure::Job(
@@ -299,12 +300,12 @@ struct Push<'a> {
     request: PushRequest,
     job: JobId,
     uploader: Arc<Uploader>,
-    /// There is no other node to try if this one cannot be reached.
+    /// Whether the current seed is the last candidate, so that no other node can be tried if it is unreachable.
     has_last_seed: bool,
 }
 
 impl Push<'_> {
-    /// Uploads wherever the masters say, until the version has enough copies.
+    /// Uploads to whichever node the masters name, until the version has enough copies.
     async fn until(&mut self, enough: impl Fn(&PushStatus) -> u64) -> Result<PushStatus, Failure> {
         let (mut idle_jobs, mut sent_bytes) = (0, self.uploader.sent_bytes());
         loop {
@@ -390,7 +391,7 @@ impl Push<'_> {
                     heard = Instant::now();
                     self.uploader
                         .send_to(status.upload_url, status.upload_authorities);
-                    // The progress bar says as much as the others.
+                    // Do not print these ordinary waiting reasons, which add nothing to the progress bar.
                     let usual = [
                         WaitReason::Source,
                         WaitReason::Seed,
@@ -432,7 +433,7 @@ impl Push<'_> {
         }
     }
 
-    /// Files that cannot be read will not come later either.
+    /// Cancels the job after a local error such as an unreadable file, because the upload will never complete.
     async fn cancel(&self, failure: &Failure) {
         if matches!(failure, Failure::Usage(_)) {
             let _ = self.api.cancel_job(&self.job).await;

@@ -146,7 +146,7 @@ impl Detached {
             .map_err(refused)
     }
 
-    /// Makes it the manifest's `model.sig`. Its digests become the checksums of the files that have none.
+    /// Adds the signature as the manifest's `model.sig`. Its digests become the checksums of the files that have none.
     pub(crate) fn attach(&self, manifest: &mut ManifestSpec) -> Result<(), Failure> {
         fn path(file: &FileSpec) -> &str {
             file.path.as_deref().unwrap_or_default()
@@ -180,7 +180,7 @@ impl Detached {
     }
 }
 
-/// Removes the files that the tree's own signature ignores. A bad signature is for the nodes to refuse.
+/// Removes the files that the tree's own signature ignores. An invalid signature is left for the nodes to refuse.
 pub(crate) fn drop_ignored(filter: &Filter, tree: &mut Tree) {
     let text = own(tree).and_then(|file| input::read_text(&file.real, signature::MAX_BYTES).ok());
     if let Some(signature) = text.and_then(|text| Signature::parse(text.as_bytes()).ok()) {

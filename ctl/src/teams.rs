@@ -1,4 +1,4 @@
-//! `team …`.
+//! The `team` commands.
 
 use crate::{
     error::Failure,

@@ -1,4 +1,4 @@
-//! `token …`.
+//! The `token` commands.
 
 use crate::{
     api::Api,
@@ -83,7 +83,8 @@ pub(crate) enum TokenCommand {
     Whoami,
 }
 
-/// Other durations take `6M` for minutes and `30` for seconds, but here people mean months and days.
+/// Parses a token's lifetime. Refuses `6M` and `30`, which other durations read as minutes and seconds, because here
+/// people mean months and days.
 fn lifetime(text: &str) -> Result<Duration, String> {
     let text = text.trim();
     match text.ends_with(|c: char| c == 'M' || c.is_ascii_digit()) {
@@ -200,7 +201,7 @@ async fn revoke(api: &Api, name: &str) -> Result<TokenDetails, Failure> {
     Ok(api.revoke_token(name).await?.unwrap_or(token))
 }
 
-/// Its models, sources, expiry and team.
+/// Formats a token's models, sources, expiry and team.
 fn limits(limits: &TokenLimits) -> [String; 4] {
     let describe = |model: &String| match limits.shared_models.contains(model) {
         true => format!("{model} (shared)"),

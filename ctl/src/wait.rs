@@ -29,7 +29,7 @@ const DEFAULT_NODE: &str = "http://127.0.0.1:9300";
 const DEFAULT_TLS_NODE: &str = "https://127.0.0.1:9300";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
-/// Lets `--max-wait 0` check once.
+/// The minimum time allowed for a request, so that `--max-wait 0` still checks once.
 const MIN_REQUEST_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Debug, clap::Subcommand)]
@@ -63,8 +63,8 @@ pub(crate) fn parse_node(text: &str) -> Result<Url, String> {
         .ok_or_else(|| format!("expected a URL such as {DEFAULT_NODE}"))
 }
 
-/// A client for the node at `url`, or else for the one on this machine. With the variables of a cluster that has TLS, it tries
-/// that first.
+/// A client for the node at `url`, or else for the one on this machine. If the options or variables show that the
+/// cluster has TLS, it tries HTTPS first.
 pub(crate) fn connect(cli: &Globals, url: Option<&Url>) -> Result<(Url, Api), Failure> {
     let has_tls =
         cli.credentials.ca_file().is_some() || cli.endpoints().iter().any(|url| url.scheme() == "https");
@@ -88,12 +88,13 @@ pub(crate) enum Source {
 enum Lookup {
     Found {
         path: PathBuf,
-        /// What the model lacks.
+        /// The parts that the model lacks, if it is incomplete.
         missing: Option<String>,
         /// The directories of the versions that hold its files, relative to the root.
         versions: Vec<PathBuf>,
     },
-    /// The node works, and a transfer may explain the delay. Has the reason to give otherwise.
+    /// The model is not there yet, but the node works. The text is the reason to show unless a transfer explains the
+    /// delay.
     Missing(String),
     Failed(String),
 }
@@ -175,7 +176,8 @@ async fn poll(
 type Read = Result<(NodeCatalog, PathBuf), String>;
 
 impl Source {
-    /// Has the node fetch the model before others. A failure only costs time, and the node may not have started yet.
+    /// Keeps telling the node that the model is awaited, so that it is fetched before others. Errors are ignored,
+    /// because they only cost time, and the node may not have started yet.
     async fn announce_wait(&self, name: &str) -> ! {
         let mut _lock = None;
         loop {
@@ -197,7 +199,8 @@ impl Source {
         }
     }
 
-    /// Fails only where waiting cannot help.
+    /// Reads the node's catalog. The outer error is for failures that waiting cannot fix, and the inner one for
+    /// temporary ones.
     pub(crate) async fn catalog(&self, limit: Duration) -> Result<Read, Failure> {
         match self {
             Self::Root(root) => read(root),
@@ -262,7 +265,8 @@ fn abbreviated<'a>(catalog: &'a NodeCatalog, text: &str) -> Option<Vec<&'a Entry
     })
 }
 
-/// A number may be a step or date that has yet to arrive: a wait for `1000` must not end at `10000`.
+/// Whether `prefix` abbreviates a revision that is a digest. A numeric prefix needs more digits, because it may be a
+/// step or date that has yet to arrive: a wait for `1000` must not end at `10000`.
 fn starts_digest(prefix: &str, revision: &str) -> bool {
     let is_number = |text: &str| text.bytes().all(|b| b.is_ascii_digit());
     let is_digest =
@@ -271,7 +275,7 @@ fn starts_digest(prefix: &str, revision: &str) -> bool {
     is_digest && prefix.len() >= min_digits && revision.starts_with(prefix)
 }
 
-/// With `is_pin`, a model whose id is the pin's name does not match.
+/// Looks the name up in the catalog. With `is_pin`, a model whose id equals the pin's name does not match.
 fn locate(all: NodeCatalog, root: &Path, name: &ModelName, is_pin: bool) -> Lookup {
     let mut catalog = all.clone();
     catalog

@@ -43,7 +43,7 @@ pub(crate) async fn created(
         let last = until_finished(api, api.job(id).await?, format).await?;
         return finish(&last, &job.warnings, format);
     }
-    // The output of a create command leaves these to `jobs get`.
+    // Omit these details from a create command's output. `jobs get` shows them.
     (job.transfer, job.origin, job.waiting) = Default::default();
     if job.status == JobStatus::Failed {
         return finish(&job, &[], format);
@@ -134,7 +134,7 @@ async fn poll(api: &Api, mut latest: JobDetails, format: Format) -> Result<JobDe
     Ok(latest)
 }
 
-/// Success only for a completed job.
+/// Succeeds only if the job has completed.
 pub(crate) fn outcome(job: &JobDetails) -> Result<(), Failure> {
     match job.status {
         JobStatus::Completed => Ok(()),

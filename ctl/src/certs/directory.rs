@@ -34,7 +34,7 @@ impl Directory<'_> {
         self.0.join(format!("{stem}.crt"))
     }
 
-    /// The sorted names, without `extension`, of the files that have it. A missing directory has none.
+    /// Returns the sorted names of the files with this `extension`, without it. A missing directory has no files.
     pub(super) fn stems(&self, extension: &str) -> anyhow::Result<Vec<String>> {
         let entries = match fs::read_dir(self.0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -43,7 +43,7 @@ impl Directory<'_> {
         let entries = entries.with_context(|| format!("cannot read {}", self.0.display()))?;
         let stem =
             |entry: &fs::DirEntry| Some(entry.file_name().to_str()?.strip_suffix(extension)?.to_owned());
-        // Hidden files belong to editors and archivers.
+        // Skip hidden files, which editors and archivers leave behind.
         let mut stems = Vec::from_iter(
             entries
                 .iter()
@@ -81,7 +81,7 @@ impl Directory<'_> {
         })
     }
 
-    /// The subject's present key, if it has one. Fails if that may have leaked.
+    /// Returns the subject's existing key, if it has one. Fails if the key may have leaked.
     pub(super) fn key(&self, stem: &str) -> anyhow::Result<Option<String>> {
         let path = self.key_path(stem);
         let Ok(metadata) = path.metadata() else {
@@ -118,7 +118,7 @@ impl Directory<'_> {
     pub(super) fn write(&self, files: &[NewFile]) -> anyhow::Result<()> {
         fs::create_dir_all(self.0).with_context(|| format!("cannot write {}", self.0.display()))?;
         for file in files {
-            // A link keeps pointing to the file that is in use.
+            // Write through a symbolic link, so that it keeps pointing to the file that is in use.
             let path = file.path.canonicalize().unwrap_or(file.path.clone());
             atomic_file::write(&path, &file.text, Some(file.mode))?;
         }

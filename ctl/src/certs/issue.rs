@@ -68,7 +68,8 @@ fn parse_lifetime(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| "the maximum is 3650d".into())
 }
 
-/// Other durations take `12m` for minutes and `365` for seconds, but here people mean months and days.
+/// Parses a validity period. Refuses `12m` and `365`, which other durations read as minutes and seconds, because here
+/// people mean months and days.
 fn parse_period(text: &str) -> Result<Duration, String> {
     match text
         .trim()
@@ -128,7 +129,7 @@ pub(super) fn issue(args: &IssueArgs, format: Format) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Renews what it can, and then fails if something that expires soon is left.
+/// Renews every certificate that it can, and then fails if one that expires soon remains.
 pub(super) fn renew(args: &RenewArgs, format: Format) -> Result<(), Failure> {
     let dir = Directory(&args.dir);
     let authority = dir.authority().map_err(usage)?;
@@ -193,13 +194,13 @@ impl IssueArgs {
         Ok(subjects)
     }
 
-    /// A certificate for each subject, and a key for each that has none.
+    /// Prepares a certificate for each subject, and a key for each subject that has none.
     fn certify(&self, authority: &Authority, subjects: &[Subject]) -> anyhow::Result<Vec<NewFile>> {
         let (dir, mut files) = (Directory(&self.dir), Vec::new());
         for subject in subjects {
             let stem = &subject.file_stem;
             let mut hosts = [subject.hosts.clone(), dir.hosts(stem)?].concat();
-            // Only masters get these names, because their holder can pose as the API.
+            // Only masters get these host names, because whoever has them can pose as the API.
             if subject.is_master() {
                 hosts.extend(self.host.iter().cloned().chain([MASTER_NAME.into()]));
             } else if hosts.iter().any(|host| host == MASTER_NAME) {

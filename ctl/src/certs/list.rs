@@ -1,4 +1,4 @@
-//! `certs list`.
+//! `certs list`: shows the cluster's keys, and which processes use them.
 
 use crate::{
     api::Api,
@@ -10,7 +10,7 @@ use crate::{
 };
 use mooncake_proto::api::{KeyDetails, KeyList, ProcessKey, SHORT_FINGERPRINT_DIGITS};
 
-/// The other keys that are shown without `-o wide`. Under an autoscaler there are thousands.
+/// How many other keys are shown without `-o wide`. Under an autoscaler there are thousands.
 const SHOWN_OTHER_KEYS: usize = 10;
 
 pub(super) async fn run(api: &Api, format: Format) -> Result<(), Failure> {

@@ -1,4 +1,4 @@
-//! `certs revoke`.
+//! `certs revoke`: revokes a key, or undoes that.
 
 use super::list::fingerprint;
 use crate::{
@@ -100,7 +100,7 @@ fn of_certificate(path: &Path) -> Result<ChangeKey, String> {
     Ok(request)
 }
 
-/// What a revocation or its undo has done.
+/// Describes the result of a revocation, or of undoing one.
 pub(crate) fn describe(changed: &KeyChanged) -> String {
     let is_revoked = changed.details.revoked_at.is_some();
     let is_complete = changed.cannot_enforce.is_empty() && changed.unconfirmed.is_empty();
@@ -138,7 +138,7 @@ pub(crate) fn describe(changed: &KeyChanged) -> String {
     lines.join("\n")
 }
 
-/// Fails unless every running process has taken over the change.
+/// Fails unless every running process has applied the change.
 pub(crate) fn check_enforced(changed: &KeyChanged) -> Result<(), Failure> {
     let mut problems = Vec::new();
     if changed.details.revoked_at.is_some() && !changed.cannot_enforce.is_empty() {
@@ -167,7 +167,7 @@ pub(crate) fn check_enforced(changed: &KeyChanged) -> Result<(), Failure> {
     }
 }
 
-/// Unlike [`names`], it leaves none out, because the operator must act on each.
+/// Lists all of the processes. Unlike [`names`], it omits none, because the operator must act on each.
 fn all(processes: &[impl Display]) -> String {
     escape(&Vec::from_iter(processes.iter().map(ToString::to_string)).join(", ")).into()
 }

@@ -1,4 +1,4 @@
-//! For whom a certificate is issued, as the command line says it.
+//! The subject of a certificate, as the command line gives it.
 
 use crate::options::parse_node;
 use mooncake_tls::{ANY_NODE, Identity};
@@ -6,9 +6,9 @@ use rustls::pki_types::ServerName;
 
 #[derive(Clone, Debug)]
 pub(super) struct Subject {
-    /// `None` for a server that is no member of the cluster.
+    /// The subject's identity in the cluster. `None` for a server that is not a member.
     pub identity: Option<Identity>,
-    /// The name of its files, without `.crt` or `.key`.
+    /// The name of the subject's files, without `.crt` or `.key`.
     pub file_stem: String,
     pub hosts: Vec<String>,
 }

@@ -6,7 +6,7 @@ use clap::{
 };
 use mooncake_runtime::help::{epilogue, keep_examples, wrap};
 
-/// The common tasks first.
+/// The headings of the help, each with its commands. The common tasks come first.
 const COMMANDS: [(&str, &[&str]); 5] = [
     ("Put models on nodes", &["pin", "apply", "push", "distribute"]),
     ("Use a model on a node", &["wait", "follow"]),
@@ -15,7 +15,7 @@ const COMMANDS: [(&str, &[&str]); 5] = [
     ("Tools", &["manifest", "verify-signature", "completion", "man"]),
 ];
 
-/// By the ids of the options.
+/// The headings that group a command's options, each with the ids of its options.
 const OPTIONS: [(&str, &[&str]); 5] = [
     ("Nodes", &["to", "all", "selector", "count"]),
     (
@@ -51,7 +51,7 @@ const OPTIONS: [(&str, &[&str]); 5] = [
         ],
     ),
 ];
-/// Fewer options are easier to read as one list.
+/// Options are grouped under headings only from this number on. Fewer are easier to read as one list.
 const MIN_GROUPED_OPTIONS: usize = 12;
 
 pub(crate) fn arrange(command: Command) -> Command {
@@ -71,7 +71,7 @@ pub(crate) fn arrange(command: Command) -> Command {
     keep_examples(add_headings(command)).help_template(template)
 }
 
-/// Adds the commands that end with an unknown first word, such as `pin rollback` for `rollback`.
+/// If the command is unknown, suggests the subcommands of that name, such as `pin rollback` for `rollback`.
 pub(crate) fn suggest_subcommands(root: &Command, mut error: clap::Error) -> clap::Error {
     fn find(command: &Command, path: &str, word: &str) -> Vec<String> {
         let found = command.get_subcommands().flat_map(|sub| {

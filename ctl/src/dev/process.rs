@@ -38,17 +38,17 @@ pub(crate) struct Process {
     pub spec: Spec,
     pid: u32,
     env: BTreeMap<&'static str, String>,
-    /// `None` once reaped, after which `pid` may belong to another process.
+    /// `None` once the child has been reaped, after which `pid` may belong to another process.
     #[serde(skip)]
     child: Option<Child>,
-    /// Where this run's output starts in the log.
+    /// The byte offset at which this run's output starts in the log.
     #[serde(skip)]
     log_start: u64,
 }
 
 impl Process {
-    /// The kernel kills the child when the calling thread exits, so call this on the main thread. It gets the
-    /// variables in `logins` too, which are not recorded.
+    /// Starts the process. Call this on the main thread, because the kernel kills the child when the calling thread
+    /// exits. The child also gets the variables in `logins`, which are not recorded.
     pub(crate) fn start(
         spec: Spec,
         env: BTreeMap<&'static str, String>,
@@ -70,10 +70,12 @@ impl Process {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log)
-            // If Ctrl-C reached the child too, our SIGTERM would be its second signal and abort the shutdown.
+            // Use a separate process group. If Ctrl-C reached the child too, our SIGTERM would be its second signal and
+            // abort its shutdown.
             .process_group(0);
         let parent = getpid();
-        // SAFETY: the closure makes two system calls, and neither allocates nor locks.
+        // SAFETY: the closure runs between fork and exec. It only makes two system calls, and neither allocates nor
+        // takes a lock.
         unsafe {
             command.pre_exec(move || {
                 set_parent_process_death_signal(Some(Signal::KILL))?;
@@ -118,7 +120,7 @@ impl Process {
 pub(crate) async fn stop(processes: &mut [Process], signals: &mut Signals) {
     for signal in [Signal::TERM, Signal::KILL] {
         for pid in running(processes) {
-            // It may have exited meanwhile.
+            // The process may have exited meanwhile.
             let _ = kill_process(pid, signal);
         }
         let exited = async {

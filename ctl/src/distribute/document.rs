@@ -21,13 +21,13 @@ use serde::{
 };
 use std::{fmt::Display, fs::File, io::Read, path::Path};
 
-/// Room for the largest request that a master accepts, indented.
+/// The largest document. It fits the largest request that a master accepts, even when that is indented.
 const MAX_BYTES: u64 = 128 << 20;
-/// Larger text is a model file unless its name or its first fields say otherwise.
+/// A text file above this size counts as a model file, unless its name or its first fields show that it is a document.
 const SMALL_TEXT_BYTES: u64 = 1 << 20;
 const HEAD_BYTES: u64 = 64 << 10;
 const MAX_UNKNOWN_FIELDS: usize = 10;
-/// For spelling suggestions only.
+/// The known field names, which are used only for spelling suggestions.
 const FIELDS: &str = "job_id model manifest seed_node_id target_nodes replica_policy policy priority model_id \
     revision format provider total_size_bytes file_manifest_version files path size_bytes checksum download_url \
     artifact chunk_layout artifact_key object_ids chunk_size_bytes chunk_count object_prefix target_replica_count \
@@ -44,7 +44,7 @@ pub(crate) fn is_document(path: &Path) -> Result<bool, Failure> {
     };
     let metadata = path.metadata().map_err(unreadable)?;
     if !metadata.is_file() {
-        // A pipe can be read only once.
+        // A pipe can be read only once, so its content cannot be inspected here.
         return Ok(!metadata.is_dir());
     }
     if mooncake_model_files::guess_format([(&*path.to_string_lossy(), 0)]) != "files" {
@@ -98,7 +98,7 @@ pub(crate) async fn read(api: &Api, args: &Input<'_>) -> Result<ManifestJob, Fai
         (None, None) => return Err(other_file(&"it has neither `files` nor `manifest`")),
     };
     let mut request = request.map_err(|e| invalid(&e))?;
-    // The command's options decide these.
+    // Drop these fields from the file's request, because only the command's options may set them.
     for (field, was_set) in [
         ("seeds", request.seeds.take().is_some()),
         ("chosen_by", request.chosen_by.take().is_some()),
@@ -129,13 +129,14 @@ pub(crate) async fn read(api: &Api, args: &Input<'_>) -> Result<ManifestJob, Fai
     Ok(request)
 }
 
-/// Warns of unknown fields, which the master never sees. An error names its field.
+/// Parses a document, and warns of unknown fields, because they never reach the master. An error names the invalid
+/// field.
 fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     let mut unknown = 0;
     let mut warn = |path: serde_ignored::Path| {
         unknown += 1;
         if unknown <= MAX_UNKNOWN_FIELDS {
-            // `?` stands for an `Option`.
+            // `serde_ignored` writes `?` in the path for an `Option`.
             let path = path.to_string().replace("?.", "");
             let field = path.rsplit('.').next().unwrap_or_default();
             let advice = match input::closest(field, FIELDS.split(' ')) {
@@ -178,7 +179,7 @@ fn rename(request: &mut ManifestJob, name: &ModelArgs) {
     }
 }
 
-/// Metadata that a manifest lists explicitly is kept.
+/// Applies the file filters to a manifest. Metadata files are kept, because the manifest lists them explicitly.
 fn select_files(manifest: &mut ManifestSpec, args: &Input<'_>, keep_signature: bool) -> Result<(), Failure> {
     if args.filter.include.is_empty() && args.filter.exclude.is_empty() && args.weights.is_none() {
         return Ok(());
@@ -229,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whole_float_is_an_integer() {
+    fn float_without_a_fraction_is_accepted_as_an_integer() {
         let size =
             |text| parse::<FileSpec>(&format!(r#"{{"size_bytes": {text}}}"#)).map(|file| file.size_bytes);
         assert_eq!(size("1.0e3"), Ok(Some(1000)));

@@ -17,14 +17,15 @@ pub(crate) fn missing() -> Failure {
     Failure::usage("no target nodes. Pass --all, --to NODE,..., --selector KEY=VALUE or --count N")
 }
 
-/// Sets the nodes of a job that has a manifest. Those of a request file stay unless an option replaces them.
+/// Sets the nodes of a job that has a manifest. The nodes that a request file names are kept unless an option replaces
+/// them.
 pub(super) fn set(args: &DistributeArgs, request: &mut ManifestJob) -> Result<(), Failure> {
     let selector = selector(args)?;
     if selector.is_some() || !args.to.is_empty() {
         request.target_nodes = selector
             .is_none()
             .then(|| args.to.iter().map(NodeId::to_string).collect());
-        // The replica count was that of the targets that are replaced.
+        // Drop the file's replica count, because it referred to the targets that are being replaced.
         (request.selector, request.count, request.replica_policy) = (selector, args.count, None);
     }
     request.seed_node_id = args

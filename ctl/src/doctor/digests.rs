@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use mooncake_proto::api::{ClusterReport, ClusterStatus, MemberDigest};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// In a busy cluster, the masters are often at different indexes.
+/// How often the digests are collected, because the masters of a busy cluster are often at different log indexes.
 const ROUNDS: usize = 5;
 
 /// The digest of each master, by applied index and master id.
@@ -14,7 +14,8 @@ const ROUNDS: usize = 5;
 pub(super) struct Digests(BTreeMap<u64, BTreeMap<u64, String>>);
 
 impl Digests {
-    /// Asks the leader for every member's digest, and each endpoint for its own, in case the leader cannot reach it.
+    /// Asks the leader for every member's digest, and each endpoint for its own, in case the leader cannot reach that
+    /// master.
     pub(super) async fn collect(
         api: &Api,
         target: &Target,
@@ -54,7 +55,7 @@ impl Digests {
         }
     }
 
-    /// The masters that were never at the same index as another, if several responded.
+    /// Returns the masters that were never seen at the same log index as another master, if several responded.
     fn uncompared(&self) -> BTreeSet<u64> {
         let seen_among = |count| {
             let indexes = self.0.values().filter(|masters| masters.len() >= count);

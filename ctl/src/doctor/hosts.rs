@@ -11,9 +11,10 @@ use rustls::CertificateError::{
     self, Expired, ExpiredContext, NotValidForName, NotValidForNameContext, NotValidYet, NotValidYetContext,
 };
 
-/// The `MooncakeCertificateExpiring` alert has the same threshold.
+/// A certificate is reported this many days before it expires, as in the `MooncakeCertificateExpiring` alert.
 const RENEW_DAYS: i64 = 14;
-/// Well above the error of the measurement, which is one second plus the probe's timeout.
+/// The largest accepted clock offset. It is well above the measurement error, which is one second plus the probe's
+/// timeout.
 const MAX_SKEW_S: i64 = MAX_CLOCK_SKEW.as_secs() as i64;
 const RENEW: &str = "Renew it with `mooncakectl certs issue` and replace the files; no restart is needed";
 
@@ -67,7 +68,7 @@ pub(super) fn certificates(survey: &Survey, check: &mut Check) {
     check.summary = "TLS is not in use".into();
     for host in survey.hosts() {
         let expiry = match &host.scrape {
-            // A certificate that a pool shares need not name each host: peers do not check host names.
+            // A wrong host name is not a problem: a pool may share one certificate, and peers do not check host names.
             Err(ProbeError::Certificate(reason))
                 if !matches!(reason, NotValidForName | NotValidForNameContext { .. }) =>
             {

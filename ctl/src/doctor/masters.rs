@@ -32,7 +32,8 @@ pub(super) fn access(endpoints: &[Endpoint], check: &mut Check) {
     }
 }
 
-/// Masters of one cluster know at least one disk in common. A restore or recovery gives every disk a new id.
+/// Whether two views belong to different clusters. Masters of one cluster know at least one disk id in common, and a
+/// restore or recovery gives every disk a new id.
 pub(super) fn is_split(a: &ClusterStatus, b: &ClusterStatus) -> bool {
     let is_shared = |member: &MemberView| b.members.iter().any(|other| other.disk_id == member.disk_id);
     !a.members.iter().any(is_shared)
@@ -74,7 +75,8 @@ fn splits(survey: &Survey, check: &mut Check) {
     }
 }
 
-/// Such a cluster must be stopped, so the usual remedies would do harm.
+/// Whether a later recovery epoch has superseded this cluster. It must then be stopped, so the usual remedies would do
+/// harm.
 pub(super) fn is_superseded(survey: &Survey) -> bool {
     survey
         .problems
@@ -124,7 +126,7 @@ pub(super) fn members(survey: &Survey, check: &mut Check) {
     let has_leader = survey.confirmed.is_ok();
     for MasterProblem { code, cause, .. } in &survey.problems {
         match code {
-            // Told apart below.
+            // Unreachable masters are diagnosed one by one below.
             MasterProblemCode::MasterUnreachable => {}
             MasterProblemCode::TooFewVoters => check.warn(code.as_str(), cause.clone(), code.remedy()),
             _ => check.fail(code.as_str(), cause.clone(), code.remedy()),

@@ -9,7 +9,7 @@ use crate::output::{bytes, name};
 use mooncake_proto::api::NodeStatus;
 use std::{collections::HashMap, io::ErrorKind};
 
-/// The `MooncakeStoreAlmostFull` alert has the same threshold.
+/// A store with less free space than this is reported, as in the `MooncakeStoreAlmostFull` alert.
 const MIN_FREE_PERCENT: u64 = 5;
 /// A store reserves this much for metadata before it accepts any model.
 const MIN_FREE_BYTES: u64 = 1 << 20;
@@ -172,10 +172,10 @@ pub(super) fn storage(survey: &Survey, check: &mut Check) {
                 "Check the directory's owner and mode, and the kernel log for disk errors. Remount it read-write");
         }
         let size = |name| u64::try_from(host.scrape.as_ref().ok()?.gauge(name)?).ok();
-        // Not relative to the filesystem, which may be much larger than --max-store-size.
+        // Measure against the store's own capacity, because the filesystem may be much larger than --max-store-size.
         let free = size("store_available_bytes").unwrap_or(view.free_bytes);
         let total = free.saturating_add(size("store_used_bytes").unwrap_or(0));
-        // Such a store is meant to be full, but not beyond its limits.
+        // A store that evicts is meant to be full, so report it only if it is beyond its limits.
         if size("store_evicts") == Some(1) {
             if let Some(deficit @ 1..) = size("store_deficit_bytes") {
                 check.warn(

@@ -1,4 +1,5 @@
-//! Single requests to one address. Unlike those of [`Api`], they neither retry nor fail over, which would hide faults.
+//! Single requests to one address. Unlike those of [`Api`], they neither retry nor fail over, which would hide
+//! problems.
 
 use crate::{api::Api, options::Globals};
 use jiff::{Timestamp, fmt::rfc2822::DateTimeParser};
@@ -12,7 +13,7 @@ use serde::de::DeserializeOwned;
 use std::{error::Error, io, time::Duration};
 use url::Url;
 
-/// Longer than a master waits for a leader. A shorter `--timeout` takes precedence.
+/// The timeout of a probe. It is longer than a master waits for a leader. A shorter `--timeout` takes precedence.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_API_BYTES: usize = 64 << 20;
 const MAX_PROBE_BYTES: usize = 1 << 20;
@@ -32,7 +33,8 @@ pub(super) enum ProbeError {
     Unexpected(String),
 }
 
-/// Omits the list of a certificate's names, which is long, and the same for every host.
+/// Describes a certificate error without the list of the certificate's names, which is long and the same for every
+/// host.
 fn briefly(error: &CertificateError) -> String {
     match error {
         CertificateError::NotValidForNameContext { expected, .. } => {
@@ -83,7 +85,7 @@ impl Target {
         let resolved = mooncake_api_client::http::resolve(&self.url).await;
         resolved.map_err(|error| ProbeError::Unreachable(error.to_string()))?;
         let url = format!("{}/{path}", self.url.as_str().trim_end_matches('/'));
-        // Idle connections to a whole fleet would exhaust the file descriptors.
+        // Do not keep the connection: idle connections to a whole fleet would exhaust the file descriptors.
         Ok(self
             .client
             .get(url)
@@ -91,7 +93,7 @@ impl Target {
             .timeout(self.timeout))
     }
 
-    /// Sends the token of `api`, so use it only for the endpoints that the user gave.
+    /// Reads an API route. This sends the token of `api`, so use it only for the endpoints that the user gave.
     pub(super) async fn read<T: DeserializeOwned>(&self, api: &Api, path: &str) -> Result<T, ProbeError> {
         let request = api.authorize(self.request(&format!("api/v1/{path}")).await?);
         Response::receive(request, MAX_API_BYTES)

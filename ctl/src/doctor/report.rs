@@ -5,10 +5,10 @@ use mooncake_proto::text::escape;
 use serde::Serialize;
 use std::{cmp::Reverse, fmt::Display};
 
-/// Findings of one kind that the text shows; JSON has all of them.
+/// How many findings of one kind the text output shows. The JSON output has all of them.
 const SHOWN: usize = 5;
 
-/// In order of severity.
+/// The result of a check, in increasing order of severity.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Status {
@@ -22,7 +22,7 @@ enum Status {
 
 #[derive(Serialize)]
 struct Finding {
-    /// Stable.
+    /// The finding's machine-readable code, which is stable across releases.
     code: &'static str,
     status: Status,
     cause: String,

@@ -1,4 +1,4 @@
-//! Collects what the checks look at.
+//! Collects the data that the checks examine.
 
 use super::probe::{ProbeError, Scrape, Target};
 use crate::{api::Api, error::Failure, options::Globals, output::name};
@@ -47,7 +47,7 @@ pub(super) struct Node {
     pub(super) view: NodeEntry,
     pub(super) host: Host,
     pub(super) data_port: io::Result<()>,
-    /// Why the masters refuse its session, according to the node.
+    /// Why the masters refuse the node's session, according to the node.
     pub(super) refusal: Option<String>,
 }
 
@@ -55,7 +55,7 @@ pub(super) struct Survey {
     pub(super) uses_tls: bool,
     /// The leader's view, confirmed by a quorum.
     pub(super) confirmed: Result<ClusterStatus, ProbeError>,
-    /// As the leader and the endpoints report them.
+    /// The masters' problems, as the leader and the endpoints report them.
     pub(super) problems: Vec<MasterProblem>,
     pub(super) cut_off_nodes: Vec<CutOffNode>,
     pub(super) outbound_only_nodes: Vec<mooncake_proto::ids::NodeId>,
@@ -64,11 +64,11 @@ pub(super) struct Survey {
     pub(super) masters: Vec<Master>,
     pub(super) digests: super::digests::Digests,
     pub(super) nodes: Result<Vec<Node>, ProbeError>,
-    /// The newest.
+    /// The most recent jobs.
     pub(super) jobs: Result<JobList, ProbeError>,
-    /// Empty without a leader, because only it knows why they wait.
+    /// Empty without a leader, because only the leader knows why jobs wait.
     pub(super) unfinished_jobs: Result<Vec<JobEntry>, ProbeError>,
-    /// The caller's, or all of them for an admin.
+    /// The caller's own token, or all tokens if the caller is an admin.
     pub(super) tokens: Result<Vec<(String, TokenLimits)>, ProbeError>,
     pub(super) pins: Result<PinList, ProbeError>,
     pub(super) fleet: Result<Fleet, ProbeError>,
@@ -76,7 +76,7 @@ pub(super) struct Survey {
 }
 
 impl Survey {
-    /// Returns `None` if no endpoint is usable.
+    /// Collects the survey. Returns `None` if no endpoint is usable.
     pub(super) async fn collect(
         cli: &Globals,
         api: &Api,
@@ -135,7 +135,7 @@ impl Survey {
         };
         let scheme = target.url.scheme();
         let members = confirmed.as_ref().unwrap_or(local).members.clone();
-        // A replaced master may still report on itself.
+        // Ignore what a replaced master, which is no longer a member, still reports about itself.
         problems.retain(|problem| members.iter().any(|member| member.id == problem.id));
         let masters = visit(cli, scheme, members, |member| &member.http_address, probe_master).await?;
         let nodes = match target.read::<NodeList>(api, &format!("nodes{query}")).await {
@@ -217,7 +217,7 @@ async fn tokens(api: &Api, target: &Target, query: &str) -> Result<Vec<(String, 
 
 type Resolved = Result<Arc<Target>, ProbeError>;
 
-/// Probes every item at its HTTP address, concurrently. Keeps the order.
+/// Probes every item at its HTTP address, concurrently. The results are in the order of the items.
 async fn visit<T, F: Future<Output: Send> + Send + 'static>(
     cli: &Globals,
     scheme: &str,
@@ -255,7 +255,8 @@ async fn visit<T, F: Future<Output: Send> + Send + 'static>(
     Ok(results)
 }
 
-/// Happens when a host advertises a loopback address, or its address has been reused.
+/// The error for a response from an unexpected process. That happens when a host advertises a loopback address, or its
+/// address has been reused.
 fn other_process() -> ProbeError {
     ProbeError::Unexpected("another process responds there".into())
 }

@@ -5,12 +5,12 @@ use crate::output::names;
 use mooncake_proto::api::NodeStatus;
 use std::collections::BTreeMap;
 
-/// `0.2.0+1a2b3c4` without its commit.
+/// Strips the commit from a version, so that `0.2.0+1a2b3c4` becomes `0.2.0`.
 fn release(version: &str) -> &str {
     version.split('+').next().unwrap_or(version)
 }
 
-/// For comparing releases. Empty if the version is not numeric.
+/// Returns a version's numbers, for comparing releases. The result is empty if the version is not numeric.
 fn numbers(version: &str) -> Vec<u64> {
     version
         .split(['.', '+', '-'])
@@ -83,7 +83,7 @@ pub(super) fn compare(survey: &Survey, check: &mut Check) {
     }
 }
 
-/// Names the nodes that are behind the `newest` release, or lack its most common commit.
+/// Reports the nodes that are older than the `newest` release, or do not run its most common build.
 fn odd_nodes(survey: &Survey, check: &mut Check, newest: Vec<u64>) {
     let nodes = survey
         .nodes
@@ -101,7 +101,7 @@ fn odd_nodes(survey: &Survey, check: &mut Check, newest: Vec<u64>) {
     for node in nodes.clone() {
         builds.entry(&node.view.version).or_default().1 += 1;
     }
-    // A commit that masters report outweighs any number of nodes.
+    // A build that masters run counts as the usual one, however many nodes run another.
     let usual = builds
         .into_iter()
         .filter(|(version, _)| numbers(version) == newest)

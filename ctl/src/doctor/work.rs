@@ -9,9 +9,9 @@ use jiff::{SignedDuration, Timestamp};
 use mooncake_proto::api::{JobEntry, JobKind, JobStatus, PinDetails, PinStatus, Wait, WaitReason};
 use std::collections::BTreeSet;
 
-/// Seconds without progress after which a job counts as stalled, if something is in its way.
+/// Seconds without progress after which a job counts as stalled, if something is known to block it.
 const BLOCKED_S: u64 = 5;
-/// The same if nothing is known to be.
+/// Seconds without progress after which a job counts as stalled, if nothing is known to block it.
 const IDLE_S: u64 = 60;
 
 /// An update that has been pending for this long is reported. The `MooncakePinUpdateStalled` alert has the same threshold.
@@ -19,7 +19,7 @@ const STALLED_UPDATE: SignedDuration = SignedDuration::from_hours(2);
 
 fn is_stalled(wait: &Wait) -> bool {
     match wait.reason {
-        // These wait for other work, or make no measured progress.
+        // These placements wait for other work, or make progress that is not measured, so they do not count as stalled.
         WaitReason::Queued | WaitReason::Seed | WaitReason::Verifying => false,
         reason if reason.is_blocked() => wait.idle_s >= BLOCKED_S,
         _ => wait.idle_s >= IDLE_S,

@@ -10,12 +10,15 @@ use std::{
 };
 use tokio::time::sleep;
 
-/// A balancer that chooses at random then misses one of three masters in one round of 5,000.
+/// With this many callers, a balancer that chooses at random leaves one of three masters without a caller in only one
+/// round of 5,000.
 const CALLERS_PER_MASTER: usize = 8;
-/// Behind a load balancer, a caller polls as long as the API allows, and relies on the balancer to leave a silent master.
+/// The wait of a long poll behind a load balancer. It is the API's maximum, because the caller relies on the balancer
+/// to move it off a silent master.
 const LONG_WAIT: Duration = Duration::from_secs(60);
 const LONG_TIMEOUT: Duration = Duration::from_secs(75);
-/// With several endpoints there is no balancer, so a caller must notice a silent master by itself.
+/// The wait of a long poll with several endpoints. There is no balancer then, so a caller must notice a silent master
+/// itself.
 const SHORT_WAIT: Duration = Duration::from_secs(2);
 /// How long a caller's long poll may take to reach a master after its first response.
 const ARRIVAL_TIME: Duration = Duration::from_millis(200);
@@ -24,9 +27,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 pub(super) struct Callers {
     pub(super) count: usize,
     max_hang: Duration,
-    /// When each caller got its first response, in that order.
+    /// When each caller got its first response, earliest first.
     began: RefCell<Vec<Instant>>,
-    /// When each caller has learned of the job's end, in that order, and the term of the master that told it.
+    /// When each caller learned of the job's end, earliest first, with the term of the master that responded.
     pub(super) informed: RefCell<Vec<(Instant, u64)>>,
 }
 
@@ -40,7 +43,7 @@ impl Callers {
         }
     }
 
-    /// Whether every caller has a long poll at a master. An earlier fault would find none there to hold up.
+    /// Whether every caller has a long poll at a master. A fault that is injected earlier would not affect any poll.
     pub(super) fn are_waiting(&self) -> bool {
         let began = self.began.borrow();
         began.len() == self.count && began.last().is_none_or(|last| last.elapsed() >= ARRIVAL_TIME)
@@ -50,7 +53,7 @@ impl Callers {
         !self.informed.borrow().is_empty()
     }
 
-    /// Whether the job has ended, and every caller knows that or is late.
+    /// Whether every caller knows that the job has ended, or the first one has known it for longer than `max_hang`.
     pub(super) fn is_settled(&self) -> bool {
         let informed = self.informed.borrow();
         informed.len() == self.count
@@ -59,7 +62,7 @@ impl Callers {
                 .is_some_and(|(first, _)| first.elapsed() > self.max_hang)
     }
 
-    /// Returns once all have learned of the job's end.
+    /// Runs the callers until all of them have learned of the job's end.
     pub(super) async fn run(&self, traffic: &Traffic, job: &JobDetails) {
         join_all((0..self.count).map(|number| self.watch(traffic, job, number))).await;
     }
@@ -69,7 +72,7 @@ impl Callers {
             1 => (LONG_WAIT, LONG_TIMEOUT),
             _ => (SHORT_WAIT, SHORT_WAIT + self.max_hang / 2),
         };
-        // The first poll returns immediately, also if the job has already ended.
+        // The first poll returns immediately, even if the job has already ended.
         let mut since = 0;
         loop {
             let path = format!(

@@ -3,7 +3,7 @@
 use mooncake_proto::api::{ClusterReport, JobDetails};
 use std::time::{Duration, Instant};
 
-/// The nodes of one leader.
+/// How many nodes are connected to one leader.
 #[derive(Clone, Default)]
 pub(super) struct Attendance {
     pub leader: u64,
@@ -26,15 +26,15 @@ impl Attendance {
     }
 }
 
-/// How the round's job went. Times count from the fault.
+/// How the round's job went. Times are measured from the fault.
 pub(super) struct JobEvents {
     pub created: JobDetails,
     pub size_bytes: u64,
-    /// The response to the same request after the fault, and the job's status after that.
+    /// The response to a retry of the create request after the fault. `last` is the job's status after that retry.
     pub retried: Result<JobDetails, String>,
     pub last: JobDetails,
     pub callers: usize,
-    /// When each caller learned of the job's end, in that order.
+    /// How long after the fault each caller learned of the job's end, earliest first.
     pub informed_after: Vec<Duration>,
 }
 
@@ -42,25 +42,26 @@ pub(super) struct Events {
     pub leader: u64,
     pub term: u64,
     pub tolerance: Option<u32>,
-    /// The masters that the endpoints led to before the fault.
+    /// The ids of the masters that responded at the endpoints before the fault.
     pub reached: Vec<u64>,
     pub nodes_before: u64,
-    /// Set if the master whose turn it was did not get all nodes, even before the fault.
+    /// Set if some nodes did not connect to this round's leader even before the fault.
     pub unreached: Option<Attendance>,
     pub command_error: Option<String>,
-    /// When the old leader was last seen to serve. A command may take long to strike, or to return.
+    /// When the old leader was last seen serving. This counts as the time of the fault, because a `--fault` command may
+    /// take long to have its effect, or to return.
     pub faulted: Instant,
     pub healed: Option<Instant>,
     /// The first leader of a later term.
     pub successor: Option<u64>,
-    /// Of the successor, until it had as many nodes as the old one, or the fault was healed.
+    /// The successor's nodes. This is updated until it has as many as the old leader had, or the fault is healed.
     pub nodes_after: Option<Attendance>,
     pub reconnected: Option<Instant>,
     /// Since when the cluster has tolerated as many failures as before.
     pub recovered: Option<Instant>,
-    /// When the latest observation was asked for.
+    /// When the latest observation was requested.
     observed: Instant,
-    /// The error says why no job was tested.
+    /// The outcome of the round's job, or why no job was tested.
     pub job: Result<JobEvents, String>,
 }
 
@@ -86,7 +87,7 @@ impl Events {
         }
     }
 
-    /// Takes a leader's view that was asked for at `asked`.
+    /// Records a leader's view that was requested at `asked`.
     pub(super) fn observe(&mut self, report: &ClusterReport, asked: Instant, now: Instant) {
         if asked < self.observed {
             return;
@@ -97,11 +98,12 @@ impl Events {
         } else if self.successor.is_none() {
             (self.successor, self.recovered) = (Some(report.status.served_by), None);
         }
-        // Nodes that leave later are not the failover's fault.
+        // Stop counting once the nodes have reconnected. Nodes that leave later did not leave because of the failover.
         if self.successor.is_some() && self.reconnected.is_none() && self.healed.is_none() {
             let nodes = Attendance::of(report);
             self.reconnected = (nodes.connected >= self.nodes_before).then_some(now);
-            // A leader that the nodes cannot reach hands over, and the next one is not to blame for their delay.
+            // Record only the first successor. If the nodes cannot reach it, it transfers leadership, and the next
+            // leader is not the cause of their delay.
             if self.successor == Some(nodes.leader) {
                 self.nodes_after = Some(nodes);
             }
@@ -109,7 +111,7 @@ impl Events {
         self.recovered = (report.failure_tolerance >= self.tolerance).then(|| self.recovered.unwrap_or(now));
     }
 
-    /// Whether the cluster has been seen whole since the fault was healed.
+    /// Whether the cluster has been seen with its original failure tolerance since the fault was healed.
     pub(super) fn has_recovered(&self) -> bool {
         self.recovered.is_some() && self.healed.is_some_and(|healed| self.observed >= healed)
     }
@@ -119,7 +121,7 @@ impl Events {
     }
 }
 
-/// The voter that takes the next fault: one of those that have taken the fewest, and the leader if it is among them.
+/// Chooses the voter that gets the next fault: one of those that have had the fewest, preferably the leader.
 pub(super) fn next_victim(voters: impl Iterator<Item = u64>, leader: u64, earlier: &[u64]) -> u64 {
     let faults = |voter: u64| earlier.iter().filter(|other| **other == voter).count();
     voters
@@ -132,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_master_takes_the_fault_in_turn_although_two_keep_winning_the_elections() {
+    fn faults_rotate_over_all_masters_although_two_keep_winning_the_elections() {
         let mut victims = Vec::new();
         for leader in [2, 1, 2, 1, 2, 1] {
             victims.push(next_victim(1..=3, leader, &victims));

@@ -14,7 +14,8 @@ const INTERRUPTED_FAULT_TIME: Duration = Duration::from_secs(30);
 const HEAL_ATTEMPTS: u32 = 3;
 const HEAL_PAUSE: Duration = Duration::from_secs(1);
 
-/// The master that takes the fault, and the variables that name it to the commands.
+/// The master that gets the fault, and the environment variables that identify it to the `--fault` and `--heal`
+/// commands.
 #[derive(Clone)]
 struct Victim {
     id: u64,
@@ -22,14 +23,15 @@ struct Victim {
 }
 
 pub(super) struct Fault {
-    /// `None` transfers leadership.
+    /// The `--fault` command. Without one, the drill transfers leadership instead.
     inject: Option<String>,
     heal: Option<String>,
     /// Set from before the fault's command starts until healing has ended.
     victim: RefCell<Option<Victim>>,
     /// Why the last healing failed.
     unhealed: RefCell<Option<String>>,
-    /// The running command. It outlives an interruption, so that no fault takes effect after its healing.
+    /// The running command. It outlives an interruption, so that healing can wait for it. Otherwise the fault could
+    /// take effect after it was healed.
     running: Mutex<Option<Script>>,
 }
 

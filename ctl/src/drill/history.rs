@@ -20,7 +20,7 @@ pub(super) struct Position {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Outcome {
     Acknowledged(Position),
-    /// It was not sent, or a master said that it did nothing.
+    /// The write was not sent, or a master responded that it had not applied it.
     Refused,
     Unknown,
 }
@@ -35,7 +35,7 @@ pub(super) struct Write {
 
 #[derive(Debug)]
 pub(super) enum Seen {
-    /// By register; 0 for one that is missing.
+    /// The value of each register, or 0 for a missing one, and the log position of the response.
     Values(Vec<u64>, Position),
     Error,
     Hung,
@@ -48,12 +48,12 @@ pub(super) struct Read {
     pub seen: Seen,
 }
 
-/// Times count from the start of the round, and requests are in the order in which they ended.
+/// The requests of one round, in the order in which they ended. Times are measured from the start of the round.
 #[derive(Debug, Default)]
 pub(super) struct History {
     pub writes: Vec<Write>,
     pub reads: Vec<Read>,
-    /// The values of earlier rounds whose outcome is unknown.
+    /// The values that earlier rounds wrote with an unknown outcome.
     pub earlier_unknown: BTreeSet<u64>,
     /// When the last request was sent.
     pub ended: Duration,
@@ -65,9 +65,9 @@ pub(super) struct Summary {
     pub acknowledged_writes: usize,
     pub refused_writes: usize,
     pub unknown_writes: usize,
-    /// Acknowledged and then undone, or refused and yet applied.
+    /// Writes that were acknowledged and then undone, or refused and yet applied.
     pub lost_or_doubled_writes: usize,
-    /// Abandoned by their callers, and applied after a later write was acknowledged.
+    /// Writes that their callers abandoned, and that were applied after a later write was acknowledged.
     pub late_writes: usize,
     pub successful_reads: usize,
     pub failed_reads: usize,
@@ -123,7 +123,8 @@ impl History {
                     .range((register, Duration::ZERO)..(register, read.began))
                     .next_back();
                 match last.map(|(_, last)| last) {
-                    // If only its resend was refused, the first attempt may have taken effect.
+                    // A refused value must never be read, unless only its retry was refused and the first attempt's
+                    // outcome is unknown.
                     _ if refused.contains(value) && !unknown.contains(value) => _ = damaged.insert(*value),
                     // A master that is further along the log, or a later leader, must have the write.
                     Some((due, at))
@@ -153,7 +154,8 @@ impl History {
         }
     }
 
-    /// From the first success on, because the first request may have waited for a name server.
+    /// Returns the longest time without a success. It counts only from the first success, because the first request may
+    /// have waited for a name server.
     fn longest_gap(&self, successes: &[Duration]) -> Duration {
         let last = self
             .ended
@@ -169,7 +171,8 @@ impl History {
 mod tests {
     use super::*;
 
-    /// Register 0 gets the values 1 to 3 at seconds 1 to 3, at log indexes 10 to 30 of term 1. A read begins at 2.5 s.
+    /// Summarizes a history in which register 0 gets the values 1 to 3 at seconds 1 to 3, at log indexes 10 to 30 of
+    /// term 1. `second` is the outcome of the second write. A read begins at 2.5 s.
     fn summary(second: Outcome, value: u64, (term, index): (u64, u64)) -> Summary {
         let acknowledged = |index| Outcome::Acknowledged(Position { term: 1, index });
         let writes = (1..)
@@ -195,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_tell_lost_doubled_and_stale_apart() {
+    fn reads_distinguish_lost_writes_duplicated_writes_and_stale_reads() {
         let acknowledged = Outcome::Acknowledged(Position { term: 1, index: 20 });
         for (what, second, value, position, expected) in [
             ("current", acknowledged, 2, (1, 20), (0, 0)),
@@ -258,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn gap_spans_failed_writes_and_lasts_to_the_end() {
+    fn availability_gap_spans_failed_writes_and_lasts_to_the_end_of_the_round() {
         assert_eq!(summary(Outcome::Unknown, 1, (1, 10)).longest_gap_ms, 2000);
         let silent = History {
             ended: Duration::from_secs(9),

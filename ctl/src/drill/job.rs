@@ -1,7 +1,7 @@
-//! The job that is in flight across each fault. It is created through the RFC's route.
+//! The job that is in flight across each fault. It is created through `POST /api/v1/model-distribution/jobs`.
 //!
-//! By default the drill is itself the source: it uploads one file before the fault, and the other once a new leader is known. So
-//! the job cannot end early, however small it is.
+//! By default the drill is itself the source: it uploads one file before the fault, and the other once a new leader is
+//! known. So the job cannot end early, however small it is.
 
 use crate::{
     api::Api,
@@ -32,9 +32,9 @@ use tokio::time::sleep;
 
 const FILES: [&str; 2] = ["before.bin", "during.bin"];
 const FILE_BYTES: usize = 4 << 20;
-/// With less free space beside the model, a node might evict someone's model for this one.
+/// The free space that a node needs in addition to the drill's model. With less, it might evict another model.
 const SPARE_BYTES: u64 = 64 << 20;
-/// The nodes that the drill picks beside the seed.
+/// The most nodes that the drill picks in addition to the seed.
 const MAX_PEERS: usize = 2;
 /// The most nodes that the drill offers the leader as seeds.
 const MAX_SEED_CANDIDATES: usize = 500;
@@ -55,7 +55,7 @@ pub(super) struct JobArgs {
     pub(super) no_push: bool,
 }
 
-/// A URL, or a path that means the same on the nodes.
+/// Turns `--source` into a URL. A path must be valid on the nodes too.
 fn parse_source(text: &str) -> std::io::Result<String> {
     match text.contains("://") {
         true => Ok(text.into()),
@@ -109,7 +109,7 @@ impl<'a> Jobs<'a> {
         }
     }
 
-    /// Refuses a mistyped `--source` or `--to`, before that costs an election.
+    /// Refuses a mistyped `--source` or `--to`, before the drill causes an election.
     pub(super) async fn check_arguments(&self) -> Result<(), Failure> {
         if self.args.source.is_some() || !self.args.to.is_empty() {
             self.plan().await?;
@@ -117,7 +117,7 @@ impl<'a> Jobs<'a> {
         Ok(())
     }
 
-    /// The error says why no job can run, and how to allow one.
+    /// Creates the round's job. An error says why no job can run, and how to allow one.
     pub(super) async fn create(&self) -> Result<Job<'a>, String> {
         if self.args.no_push {
             return Err("run the drill without --no-push".into());
@@ -144,7 +144,8 @@ impl<'a> Jobs<'a> {
     }
 
     async fn plan(&self) -> Result<Plan, Failure> {
-        // Each round has a version of its own, because a hub's revision cannot be chosen.
+        // A unique format gives each round its own version. The revision cannot do that, because a hub source
+        // determines it.
         let unique = uuid::Uuid::new_v4();
         let name = ModelArgs {
             model_id: Some(DRILL_MODEL_ID.into()),
@@ -176,7 +177,7 @@ impl<'a> Jobs<'a> {
 
     async fn plan_upload(&self, id: String, name: &ModelArgs) -> Result<Plan, Failure> {
         let dir = tempfile::tempdir().map_err(Failure::usage)?;
-        // No node has this content already, and it does not compress.
+        // Generate content that no node has yet, and that does not compress.
         let mut digest = Digest::sha256(id.as_bytes());
         for file in FILES {
             let mut content = Vec::with_capacity(FILE_BYTES);
@@ -207,7 +208,8 @@ impl<'a> Jobs<'a> {
         })
     }
 
-    /// The targets of the dry run, which the leader prefers as seeds: the named nodes, or else those that could start now.
+    /// Returns the targets for the dry run, among which the leader prefers to pick the seed. They are the nodes of
+    /// `--to`, or else those that could start a transfer now.
     async fn seed_candidates(&self, size_bytes: u64) -> Result<Option<Vec<String>>, Failure> {
         let mut candidates = self.args.to.clone();
         if candidates.is_empty() {
@@ -219,7 +221,7 @@ impl<'a> Jobs<'a> {
         Ok((!candidates.is_empty()).then(|| candidates.iter().map(NodeId::to_string).collect()))
     }
 
-    /// The request's seed and targets.
+    /// Chooses the seed and the targets of the job's request.
     async fn nodes(&self, preview: &JobPreview) -> Result<(Option<String>, Option<Vec<String>>), Failure> {
         let (nodes, seed) = (self.api.nodes().await?.nodes, &preview.seed_node_id);
         let targets =
@@ -308,7 +310,7 @@ fn pick_nodes(
         }
         _ => named.into(),
     };
-    // The leader would choose a node for the second copy, even a full one.
+    // Without a second target, the leader would choose a node for the second copy itself, even a full one.
     if picked.iter().all(|node| node == seed) && others.count() > 0 {
         return Err(format!(
             "the job needs a node beside {seed} that has {} free. Name one with --to",
@@ -318,7 +320,8 @@ fn pick_nodes(
     Ok(picked)
 }
 
-/// By the labels, and then by the common start of the addresses.
+/// Returns a sort key for how far a node is from the seed: by their labels, and then by the common prefix of their
+/// addresses.
 fn distance(node: &NodeEntry, seed: &NodeEntry) -> impl Ord + use<> {
     let addresses = node.data_address.bytes().zip(seed.data_address.bytes());
     let shared = addresses.take_while(|(a, b)| a == b).count();
@@ -335,7 +338,7 @@ impl Job<'_> {
         self.plan.size_bytes
     }
 
-    /// Uploads what is not withheld, for as long as it is polled.
+    /// Uploads the files that are not withheld, for as long as this future is polled.
     pub(super) async fn feed(&self) -> ! {
         let Some((uploader, _)) = &self.plan.upload else {
             pending().await
@@ -396,7 +399,7 @@ impl Job<'_> {
         }
     }
 
-    /// Lets the job end.
+    /// Releases the withheld file, so that the job can finish.
     pub(super) fn release(&self) {
         self.plan
             .upload
@@ -404,7 +407,7 @@ impl Job<'_> {
             .for_each(|(uploader, _)| uploader.withhold(None));
     }
 
-    /// Sends the request again, as a caller does that has lost the response.
+    /// Sends the create request again, like a caller that has lost the response.
     pub(super) async fn retry(&self) -> Result<JobDetails, String> {
         self.plan
             .request
@@ -426,7 +429,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn the_drill_picks_the_seeds_nearest_nodes_that_have_space() {
+    fn drill_picks_the_nodes_nearest_to_the_seed_that_have_space() {
         let node = |(address, zone, free_mib): (&str, &str, u64)| {
             let node = json!({
                 "node_id": address, "status": "up", "data_address": address, "http_address": "", "transports": [],

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct Versions {
     pub mooncakectl: &'static str,
     pub cluster: u32,
-    /// By id, as far as the endpoint reaches them.
+    /// The release of each master that the endpoint reaches, by master id.
     pub masters: BTreeMap<u64, String>,
     /// The number of nodes in service that run each release.
     pub nodes: BTreeMap<String, u64>,
@@ -71,7 +71,7 @@ impl Report {
         Some(format!("round {} failed: {}", round.round, failed.join(", ")))
     }
 
-    /// Why a round had no job, and how to allow one.
+    /// Returns why a round had no job and how to allow one, if there was such a round.
     pub(super) fn omission(&self) -> Option<String> {
         let why = self.rounds.iter().find_map(|round| round.omission.as_ref())?;
         Some(format!("jobs were not tested: {}", escape(why)))

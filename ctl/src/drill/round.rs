@@ -1,4 +1,5 @@
-//! Plays one round: gives the leadership to the master whose turn it is, starts a job, and injects and heals the fault.
+//! Runs one round: transfers leadership to the master that gets the next fault, starts a job, and injects and heals the
+//! fault.
 
 use super::{
     Drill,
@@ -18,20 +19,21 @@ use std::{
 };
 use tokio::time::sleep;
 
-/// Traffic before the fault, and after the recovery.
+/// How long requests run undisturbed before the fault, and after the recovery.
 const CALM: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(100);
-/// A poll may land on the failed master, and must not hide what the others do meanwhile.
+/// The most status polls in flight. One may hang at the failed master, and must not delay the others.
 const CONCURRENT_POLLS: usize = 32;
 
-/// The state of things once the master whose turn it is leads.
+/// What was observed after the master that gets the next fault became the leader.
 pub(super) struct Preparation {
     reached: Vec<u64>,
     nodes: u64,
     unreached: Option<Attendance>,
 }
 
-/// `earlier`: the masters that have taken a fault.
+/// Makes the master that gets the next fault the leader, and waits for the nodes to connect to it. `earlier` has the
+/// masters that have had a fault already.
 pub(super) async fn prepare(
     drill: &Drill<'_>,
     traffic: &Traffic,
@@ -86,7 +88,7 @@ pub(super) async fn prepare(
     })
 }
 
-/// One fault, from the calm before it to the recovery. An error means that no fault was injected.
+/// Runs one fault, from the undisturbed period before it to the recovery. An error means that no fault was injected.
 pub(super) async fn play(
     drill: &Drill<'_>,
     traffic: &Traffic,
@@ -167,7 +169,7 @@ impl Play<'_> {
         Ok(())
     }
 
-    /// Also lets the job end, once another master leads.
+    /// Polls the cluster's status and records it. Once another master leads, it also lets the job finish.
     async fn observe(&self, job: Option<&Job<'_>>) -> ! {
         let ticks = stream::repeat(()).then(|()| sleep(POLL));
         let polls = ticks.map(async |()| (Instant::now(), self.drill.poller.members().await));
@@ -190,7 +192,8 @@ impl Play<'_> {
         if injected.is_ok() {
             let began = Instant::now();
             sleep(args.duration).await;
-            // Healing would release the nodes and callers that are stuck on the old leader, before they count as late.
+            // Delay the healing until stuck nodes and callers count as late, because it would release them from the old
+            // leader.
             let limits = &args.limits;
             let patience = limits.max_reconnect.max(limits.max_staging) + limits.max_hang;
             self.until(|events| {
@@ -211,7 +214,7 @@ impl Play<'_> {
             .await;
     }
 
-    /// Waits for the job and its callers. The error says why it has tested nothing.
+    /// Waits for the job and its callers. An error says why the job has not tested the failover.
     async fn finish(&self, job: &Job<'_>) -> Result<JobEvents, String> {
         job.release();
         let limit = self.drill.args.limits.max_staging;

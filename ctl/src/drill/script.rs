@@ -39,7 +39,8 @@ impl Script {
             .stdin(Stdio::null())
             .stdout(output.try_clone()?)
             .stderr(output.try_clone()?);
-        // SAFETY: `setsid` is one system call, which neither allocates nor takes a lock between fork and exec.
+        // SAFETY: the closure runs between fork and exec. It only calls `setsid`, which neither allocates nor takes a
+        // lock.
         unsafe { shell.pre_exec(|| Ok(setsid().map(drop)?)) };
         let started = Instant::now();
         Ok(Self {
@@ -51,7 +52,7 @@ impl Script {
         })
     }
 
-    /// Gives the command at most `time` from now.
+    /// Shortens the command's deadline to at most `time` from now.
     pub(super) fn limit(&mut self, time: Duration) {
         self.deadline = self.deadline.min(Instant::now() + time);
     }
@@ -64,7 +65,7 @@ impl Script {
         }
         match self.read_output() {
             Ok(text) if text.trim().is_empty() => {}
-            // Standard output is for the verdict.
+            // Print to standard error, because standard output is reserved for the verdict.
             Ok(text) => output::to_stderr(escape_lines(text.trim_end())),
             Err(error) => output::note(format!("cannot read the output of {option}: {error}")),
         }

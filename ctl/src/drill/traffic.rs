@@ -1,5 +1,5 @@
-//! The drill's requests. Its registers are the quotas of teams that own nothing: they go through the log like any other
-//! write, and no node or model is affected by them.
+//! The drill's reads and writes. They use the quotas of teams that own nothing as registers: such a write goes through
+//! the Raft log like any other, but affects no node or model.
 
 use super::{
     Limits,
@@ -24,16 +24,17 @@ use std::{
 };
 use tokio::time::MissedTickBehavior;
 
-/// The name of a token that exists while a drill runs, so that no two take a master away at the same time.
+/// The name of a token that serves as a lock while a drill runs, so that two drills never inject faults at the same
+/// time.
 pub(super) const LOCK: &str = "mooncake-drill";
 /// One read is sent every tick, and one write every other tick.
 const TICK: Duration = Duration::from_millis(50);
-/// Concurrent requests.
+/// The most requests in flight.
 const MAX_REQUESTS: usize = 256;
-/// Requests that find out which masters are behind an endpoint.
+/// The number of requests that are sent to find out which masters are behind the endpoints.
 const PROBES: usize = 24;
 
-/// Creates and removes the teams.
+/// Creates and removes the teams whose quotas serve as registers.
 pub(super) struct Registers<'a> {
     api: &'a Api,
     has_lock: Cell<bool>,
@@ -57,7 +58,7 @@ impl<'a> Registers<'a> {
         self.has_lock.set(true);
         for team in DRILL_TEAMS {
             match self.api.set_quota(team, &quota(Some(1))).await {
-                // On masters of 0.7.0, these teams begin with a token like any other.
+                // On masters of 0.7.0, a team must first be created by issuing a token for it.
                 Err(error) if error.is(ProblemCode::NotFound) => {
                     self.create_token(team, team).await?;
                     self.api.set_quota(team, &quota(Some(1))).await?;
@@ -69,7 +70,7 @@ impl<'a> Registers<'a> {
         Ok(())
     }
 
-    /// Nobody knows its secret.
+    /// Creates a token for the team, with a random secret that is discarded.
     async fn create_token(&self, name: &str, team: &str) -> Result<(), Failure> {
         let sha256 = Some(Digest::sha256(uuid::Uuid::new_v4().as_bytes()).to_string());
         let request = CreateToken {
@@ -109,7 +110,7 @@ fn quota(bytes: Option<u64>) -> SetQuota {
 /// Sends each request once, without the retries of [`Api`], which would hide faults.
 pub(super) struct Traffic {
     kept_alive: Api,
-    /// Closes each connection after one request.
+    /// The client for requests that close their connection afterwards.
     one_shot: Api,
     limits: Limits,
     last_value: Cell<u64>,
@@ -155,7 +156,7 @@ impl Traffic {
         join_all(self.kept_alive.clients().map(|(url, _)| http::resolve(url))).await;
         let (began, mut ticks) = (Instant::now(), tokio::time::interval(TICK));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // A write that hangs occupies its register, so there are enough for the others to go on.
+        // A write that hangs occupies its register. There are enough registers for other writes to continue.
         let (mut requests, mut idle) = (FuturesUnordered::new(), Vec::from_iter(0..DRILL_TEAMS.len()));
         let (mut reads, mut writes) = (0, 0);
         while !is_over.get() {
@@ -183,7 +184,7 @@ impl Traffic {
         self.kept_alive.clients().count()
     }
 
-    /// `endpoint` wraps around.
+    /// Builds a request to the endpoint with index `endpoint`, modulo the number of endpoints.
     pub(super) fn request(
         &self,
         method: Method,
@@ -208,11 +209,12 @@ impl Traffic {
         }
     }
 
-    /// Writes a new value as the manual tells callers to: it gives up on a silent master, resends the request, and moves on.
+    /// Writes a new value as the manual tells callers to: if the outcome is unknown, it resends the request once, and
+    /// then moves on.
     async fn write(&self, began: Instant, number: usize, register: usize) {
         let value = self.last_value.replace(self.last_value.get() + 1) + 1;
         if let Outcome::Unknown = self.send_write(began, number, register, value).await {
-            // With several endpoints, this number takes the next one.
+            // `number / 2` selects the endpoint, so adding 2 moves on to the next one.
             self.send_write(began, number + 2, register, value).await;
         }
     }
@@ -257,7 +259,7 @@ impl Traffic {
         outcome
     }
 
-    /// With several endpoints it moves on from a silent one, as `mooncakectl` does.
+    /// Reads all registers. With several endpoints, it moves on from a silent one, as `mooncakectl` does.
     async fn read(&self, round_began: Instant, number: usize) {
         let (began, endpoints) = (round_began.elapsed(), self.endpoints().min(2));
         let mut seen = Seen::Hung;
@@ -300,7 +302,7 @@ impl Traffic {
         })
     }
 
-    /// Returns whether the response is a master's, and not a load balancer's.
+    /// Records an error response. Returns whether it came from a master rather than from a load balancer.
     async fn record_refusal(&self, response: Response) -> bool {
         let (status, problem) = (response.status(), response.json::<Problem>().await.ok());
         self.record_error(match &problem {

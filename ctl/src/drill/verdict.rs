@@ -23,11 +23,11 @@ pub(super) enum Status {
 
 #[derive(Serialize)]
 pub(super) struct Check {
-    /// Stable.
+    /// The check's machine-readable name, which is stable across releases.
     pub name: &'static str,
     pub status: Status,
     pub detail: String,
-    /// Set if it failed.
+    /// The likely cause, if the check failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub likely_cause: Option<String>,
 }
@@ -67,13 +67,14 @@ pub(super) struct Round {
     pub checks: Vec<Check>,
 }
 
-/// Times count from the fault, and are `None` if the event never came.
+/// Measurements of the round's job. Times are measured from the fault, and are `None` if the event never happened.
 #[derive(Serialize)]
 struct JobFigures {
     job_id: JobId,
     nodes: Vec<NodeId>,
     size_bytes: u64,
-    /// What nodes fetched from each other more than once. `None` if a transfer started over, which restarts its count.
+    /// The bytes that nodes fetched from each other more than once. `None` if a transfer started over, which restarts
+    /// its count.
     refetched_bytes: Option<u64>,
     ended_ms: Option<u64>,
     callers: usize,
@@ -407,7 +408,8 @@ mod tests {
         serde_json::from_value(job).unwrap()
     }
 
-    /// A good round after `spoil`. Its command takes five seconds to strike.
+    /// Judges a round that would pass, after `spoil` has modified it. Its `--fault` command takes five seconds to have
+    /// an effect.
     fn judge(spoil: impl FnOnce(&mut Summary, &mut Events)) -> Round {
         let limits = Limits {
             max_gap: SECOND,
@@ -437,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn every_time_counts_from_the_last_sight_of_the_old_leader() {
+    fn times_are_measured_from_when_the_old_leader_was_last_seen() {
         let round = judge(|_, _| ());
         let details = String::from_iter(round.checks.iter().map(|check| &*check.detail));
         for text in [

@@ -25,7 +25,7 @@ impl Drop for Group {
 }
 
 impl Command {
-    /// The command itself may hold a secret.
+    /// Returns a name that is derived from a hash, because the command's text may contain a secret.
     pub(super) fn name(&self) -> String {
         format!("exec-{:.8}", Digest::sha256(self.text.as_bytes()).to_string())
     }
@@ -53,7 +53,7 @@ impl Command {
             )
             .env("MOONCAKE_NEEDS_RESTART", difference.unwrap_or_default())
             .stdin(Stdio::null())
-            // Standard output is for the lines of `follow` itself.
+            // Redirect the command's output, because standard output is reserved for `follow` itself.
             .stdout(std::io::stderr())
             .process_group(0)
             .spawn();

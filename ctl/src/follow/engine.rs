@@ -11,7 +11,7 @@ use super::{
 use crate::error::Failure;
 use std::{sync::Arc, time::Duration};
 
-/// Before a step is repeated.
+/// The pause before a failed step is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 pub(super) enum Engine {
@@ -19,22 +19,22 @@ pub(super) enum Engine {
     Command(Command),
 }
 
-/// What one reload is about.
+/// The inputs of one reload.
 pub(super) struct Load<'a> {
     pub(super) pin: &'a str,
     pub(super) new: &'a Version,
-    /// What the engine has, if that is a version on this node.
+    /// The version that the engine has loaded, if that is one of this node's versions.
     pub(super) previous: Option<&'a Version>,
     /// The path or hub name that a vLLM returns to if there is no `previous`.
     pub(super) origin: Option<&'a str>,
-    /// What the engine calls the weights that it has, if it has a name for them.
+    /// The engine's own label for its current weights, if it has one.
     pub(super) previous_label: Option<String>,
-    /// Why the two are not interchangeable.
+    /// Why the new version is not interchangeable with the loaded one, if it is not.
     pub(super) difference: Option<&'a str>,
 }
 
 impl Engine {
-    /// `None` if the options name no engine.
+    /// Returns the engine that the options name, if any.
     pub(super) fn new(args: &FollowArgs) -> Result<Option<Self>, Failure> {
         let (server, timeout) = (Server::new(args)?, args.load_timeout);
         let command = args
@@ -51,7 +51,7 @@ impl Engine {
         }
     }
 
-    /// A command cannot be asked anything.
+    /// Returns the engine's HTTP server, or `None` for an `--exec` command, which cannot be queried.
     pub(super) fn server(&self) -> Option<&Arc<Server>> {
         match self {
             Self::Server(server) => Some(server),

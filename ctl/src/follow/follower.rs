@@ -29,18 +29,20 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-/// How often an engine is asked what it has, while the pin stays as it is.
+/// How often the engine is asked what it has loaded, while the pin does not change.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
-/// A health check that takes longer goes on in the background, so that a busy engine still gets its loads and its reports.
+/// How long to wait for a health check. A slower one continues in the background, so that it delays neither loads nor
+/// reports.
 const CHECK_WAIT: Duration = Duration::from_secs(2);
-/// The delay after a setback doubles.
+/// The delay after the first failed attempt. It doubles with each further one, up to [`MAX_RETRY`].
 const FIRST_RETRY: Duration = Duration::from_secs(5);
 const MAX_RETRY: Duration = Duration::from_secs(600);
-/// Reloads of one version without a slot. Each interrupts the engine.
+/// The most failed reloads of one version, where no slot is needed. Each of them interrupts the engine.
 const MAX_RELOADS: u32 = 3;
-/// A load is overdue after twice its expected time, and this at least.
+/// A load is overdue after twice its expected time, but not sooner than this.
 const MIN_OVERDUE: Duration = Duration::from_secs(30);
-/// A load is expected to take as long as the last one, and as reading this many bytes per millisecond.
+/// A slow load's rate, in bytes per millisecond. A load is expected to take as long as it would at this rate, or as
+/// long as the last one if that took longer.
 const SLOW_LOAD_RATE: u64 = 200_000;
 
 /// A status and its reason.
@@ -49,27 +51,27 @@ type Status = (EngineStatus, String);
 /// A running health check. It returns when it began and ended, and its result.
 type HealthCheck = AbortOnDropHandle<(Instant, Instant, Result<(), Fault>)>;
 
-/// How far the engine is with the version that the node links.
+/// The attempts to give the engine the version that the node links.
 #[derive(Default)]
 struct Attempts {
-    /// Set while the reload waits for its turn.
+    /// The checked reload, while it waits for its turn.
     plan: Option<Plan>,
-    /// The last setback, and when to try again.
+    /// The status after the last failed attempt, and when to try again.
     setback: Option<(Status, Instant)>,
-    /// Whether the last attempt got as far as a plan.
+    /// Whether the last attempt passed the compatibility checks.
     has_passed_checks: bool,
-    /// It has been ready for a slot before.
+    /// Whether this reload has been ready to ask for a slot before.
     was_ready: bool,
     setbacks: u32,
     failed_reloads: u32,
-    /// The last failure was the engine's setup, which a restart may correct.
+    /// Whether the engine ignored the last load because of its setup, which a restart may correct.
     was_ignored: bool,
 }
 
 /// A reload that has passed its checks.
 struct Plan {
     profile: Profile,
-    /// Why the version is not interchangeable with the loaded one, for a command.
+    /// Why the version is not interchangeable with the loaded one. An `--exec` command is told this.
     difference: Option<String>,
     settings: Settings,
 }
@@ -84,12 +86,12 @@ pub(super) struct Follower<'a> {
     health: Health,
     health_check: Option<HealthCheck>,
     turn: Turn,
-    /// Of the last successful load.
+    /// The expected duration of a load, based on the last successful one.
     load_time: Duration,
     gate: ReloadGate,
     next_look: Instant,
     loaded: Loaded,
-    /// The pin's version when the engine was first found down, which it may be starting with.
+    /// The pin's version when the engine was first found down. The engine may be starting with that version.
     starting: Option<Version>,
     attempts: Attempts,
     pause: Pause,
@@ -97,26 +99,27 @@ pub(super) struct Follower<'a> {
     predecessor: Predecessor,
 }
 
-/// What an earlier `follow` of the same name gave the engine. A command cannot be asked, but the node remembers.
+/// What an earlier `follow` of the same name has loaded into the engine. An `--exec` command cannot be queried, so this
+/// comes from the node, which remembers the last report.
 #[derive(PartialEq)]
 enum Predecessor {
     /// The node has not responded yet.
     Unasked,
-    /// The node refused the question, or a load has left the weights in doubt.
+    /// The node refused the query, or a load has left the weights in doubt.
     Unknown,
     Loaded(ModelRef),
-    /// There was none, or it no longer matters.
+    /// There was no earlier `follow`, or what it loaded no longer matters.
     None,
 }
 
-/// Whether the engine is paused although its weights are whole.
+/// Whether the engine is paused although its weights are intact.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Pause {
-    /// An earlier `follow` may have been killed during a reload.
+    /// Not checked yet. An earlier `follow` may have been killed during a reload, and left the engine paused.
     Unknown,
-    /// It could not be resumed after a reload.
+    /// The engine could not be resumed after a reload.
     Stuck,
-    /// Its memory may be released, so neither a request nor a load must reach it.
+    /// The engine is asleep and may have released its memory, so it must get neither a request nor a load.
     Asleep,
     No,
 }
@@ -177,7 +180,7 @@ impl<'a> Follower<'a> {
             self.turn.inherit(ticket);
         }
         self.gate = gate;
-        // Any report would replace what the node remembers.
+        // Ask the node before the first report, which would replace what the node remembers.
         if self.predecessor == Predecessor::Unasked
             && let Err(why) = self.ask_node(store).await
         {
@@ -197,7 +200,7 @@ impl<'a> Follower<'a> {
             }
             Err(fault) => self.record_fault(fault, started),
         }
-        // An inherited turn must last until the engine has been given whole weights again.
+        // A turn inherited from an earlier `follow` must last until the engine has intact weights again.
         if self.is_whole() {
             self.judge_turn();
         }
@@ -236,7 +239,7 @@ impl<'a> Follower<'a> {
         self.next_look = Instant::now() + LOOK_INTERVAL;
     }
 
-    /// A server has restarted if its port was closed, or if it no longer has the weights of a reload.
+    /// Detects that a server has restarted: its port was closed, or it no longer has the weights of a reload.
     fn notice_restart(&mut self) {
         let has_lost_weights = self.loaded.is_empty() || self.loaded.is_reloaded() == Some(false);
         if self.engine.server().is_some() && (self.health.is_closed() || has_lost_weights) {
@@ -247,8 +250,8 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Starts a check if one is due, and records its result if that is in. An engine that is paused cannot respond, and a command
-    /// has only its exit code.
+    /// Starts a health check if one is due, and records its result once that is available. A paused engine is not
+    /// checked, because it cannot respond. An `--exec` command always passes, because only its exit code counts.
     async fn check_health(&mut self) {
         let (started, mut wait) = (Instant::now(), Duration::ZERO);
         if self.is_paused() {
@@ -274,7 +277,7 @@ impl<'a> Follower<'a> {
         };
         self.health_check = None;
         let (started, ended, checked) = checked.expect("a health check does not panic");
-        // `follow` may have restarted beside an engine that started long ago.
+        // An engine with reloaded weights is past its start, even if this `follow` has only just started.
         if self.loaded.is_reloaded() == Some(true) {
             self.health.end_start();
         }
@@ -285,7 +288,7 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Records that the engine has not said what it has.
+    /// Records a failed query of what the engine has loaded as a health failure.
     fn record_fault(&mut self, fault: &Fault, started: Instant) {
         let (why, now) = (fault.detail.clone(), Instant::now());
         self.health_check = None;
@@ -309,12 +312,13 @@ impl<'a> Follower<'a> {
         });
     }
 
-    /// A paused engine is not checked, so its health says nothing.
+    /// Whether the engine is still starting. A paused engine is not checked, so its health state does not count.
     fn is_starting(&self) -> bool {
         self.health.availability() == EngineAvailability::Starting && !self.is_paused()
     }
 
-    /// Replaces a status that would suggest that the engine serves, or is done with its reload.
+    /// Adjusts the status to the engine's health, so that it does not wrongly suggest that the engine serves or has
+    /// finished its reload.
     fn with_health(&self, status: Status) -> Status {
         let is_available = self.health.availability() == EngineAvailability::Available;
         match self.health.failure() {
@@ -343,7 +347,8 @@ impl<'a> Follower<'a> {
         self.loaded.is_unknown || matches!(self.pause, Pause::Asleep | Pause::Stuck)
     }
 
-    /// Finds out about the predecessor, if the pin has a limit. The error says what that waits for.
+    /// Asks the node what an earlier `follow` has loaded, if the pin has a reload limit. An error says why that must
+    /// wait.
     async fn ask_node(&mut self, store: &Store) -> Result<(), String> {
         store.linked(&self.args.pin)?;
         let version = match self.gate.is_limited {
@@ -362,7 +367,7 @@ impl<'a> Follower<'a> {
         Ok(())
     }
 
-    /// Asks the engine what it has, and resumes it if it was left paused.
+    /// Asks the engine what it has loaded, and resumes it if it was left paused.
     async fn look(&mut self, store: &Store) -> Result<(), Fault> {
         let Some(server) = self.engine.server() else {
             return Ok(());
@@ -372,7 +377,7 @@ impl<'a> Follower<'a> {
             (self.pause, self.loaded.has_slept) = (Pause::Asleep, true);
             return Ok(());
         }
-        // SGLang loses its mark with a load, also with one that ends after this process has given up on it.
+        // Any load clears SGLang's mark of unknown weights, even one that ends after this process has given up on it.
         let has_lost_mark = self.loaded.was_marked() && !seen.is_marked;
         if self.pause == Pause::Stuck {
             let _lock = server.lock().await?;
@@ -382,7 +387,7 @@ impl<'a> Follower<'a> {
             && server.may_be_left_paused().await?
         {
             let _lock = server.lock().await?;
-            // Without the right key, no `follow` has paused it.
+            // Ignore a refusal: if the key is wrong, no `follow` can have paused the engine.
             server
                 .resume()
                 .await
@@ -393,7 +398,7 @@ impl<'a> Follower<'a> {
         if self.loaded.is_as_seen(&seen) {
             return Ok(());
         }
-        // Whoever gave it this adapter may not have reset the cache, such as a `follow` that was killed.
+        // Whoever loaded this adapter, such as a `follow` that was killed, may not have reset the prefix cache.
         if server.protocol() == Protocol::VllmAdapter
             && seen.path.is_some()
             && server.caches_by_adapter_name().await?
@@ -413,11 +418,11 @@ impl<'a> Follower<'a> {
         self.loaded.is_unknown && self.engine.protocol().reloads_in_place()
     }
 
-    /// Only an engine that serves another version has something to lose.
+    /// Whether a reload needs a slot. It does only under a limit, and if the engine may be serving another version.
     fn needs_slot(&self) -> bool {
         let is_broken = self.is_paused() || self.health.availability() == EngineAvailability::Unavailable;
         let may_serve = match &self.predecessor {
-            // A stopped rollout gives no turns.
+            // A stopped rollout grants no turns, so a broken engine returns to the good version without one.
             _ if is_broken && self.gate.links_good_version => false,
             Predecessor::None => !self.loaded.is_empty() && !self.is_out_of_service(),
             Predecessor::Loaded(model) => Some(model) != self.turn.wanted() && !self.gate.links_good_version,
@@ -430,7 +435,8 @@ impl<'a> Follower<'a> {
         self.attempts.failed_reloads >= MAX_RELOADS && !self.needs_slot()
     }
 
-    /// The last setback, unless it is time for another attempt. Under a limit, the leader decides when a failed load is repeated.
+    /// Returns the status of the last failed attempt, unless it is time for another. Under a reload limit, the leader
+    /// decides when a failed load is retried.
     fn standing_setback(&self) -> Option<&Status> {
         let (status, retry_at) = self.attempts.setback.as_ref()?;
         let is_up_to_leader = self.needs_slot() && self.attempts.has_passed_checks;
@@ -443,7 +449,7 @@ impl<'a> Follower<'a> {
             return;
         }
         (self.loaded, self.starting) = (Loaded::default(), self.starting.take().or(wanted));
-        // Otherwise a version that crashes the engine would do so after each restart.
+        // Keep the record of a failed load. Otherwise a version that crashes the engine would do so after each restart.
         if !self.turn.has_failed_load() || self.attempts.was_ignored {
             self.attempts = Attempts::default();
             self.turn.forget_failed_load();
@@ -451,7 +457,8 @@ impl<'a> Follower<'a> {
     }
 
     async fn converge(&mut self, store: &Store, wanted: &Version) -> Status {
-        // The engine may have restarted too, and no turn is coming.
+        // Load the earlier `follow`'s version again: the engine may have restarted too, and a stopped rollout grants no
+        // turn.
         if let Predecessor::Loaded(model) = &self.predecessor
             && self.gate.is_stopped
             && self.needs_slot()
@@ -499,7 +506,7 @@ impl<'a> Follower<'a> {
         (EngineStatus::Loaded, self.loaded.caveat().into())
     }
 
-    /// Fails if the engine cannot take the version.
+    /// Plans the reload. Fails if the engine cannot take the version.
     async fn check(&self, wanted: &Version) -> Result<Plan, Status> {
         let failed = |why| (EngineStatus::Failed, why);
         let mut profile = Profile::read(&wanted.path).await.map_err(failed)?;
@@ -535,7 +542,7 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Also takes a ticket, if only a slot is missing.
+    /// Returns why the reload must wait, if it must. If only a slot is missing, it also requests one with a ticket.
     fn reason_to_wait(&mut self, plan: &Plan) -> Option<String> {
         let is_on_one_node = self.engine.server().is_none() || plan.settings.nodes == Some(1);
         let missing = gate::missing_nodes(&self.gate, &self.args.spans, is_on_one_node);
@@ -547,7 +554,8 @@ impl<'a> Follower<'a> {
             self.turn.withdraw();
             return Some("waiting until the engine has started".into());
         }
-        // The first ticket gets a slot immediately, so an engine that may be broken takes its own one look later.
+        // The first ticket gets a slot immediately. So an engine whose last load failed waits one poll, to let the
+        // others go first.
         if !std::mem::replace(&mut self.attempts.was_ready, true) && self.report.failed_loads > 0 {
             return Some("letting the other engines go first, because its last load failed".into());
         }
@@ -555,7 +563,8 @@ impl<'a> Follower<'a> {
         gate::missing_slot(&self.gate, ticket)
     }
 
-    /// `backs_off`: the delay before the next attempt grows.
+    /// Records a failed attempt, and returns the status to report. With `backs_off`, the delay before the next attempt
+    /// grows.
     fn set_back(&mut self, wanted: &Version, (status, why): Status, backs_off: bool) -> Status {
         let detail = match status {
             EngineStatus::NeedsRestart => format!("{} needs a restart: {why}", wanted.model),
@@ -571,7 +580,7 @@ impl<'a> Follower<'a> {
         attempts.setback.insert(((status, detail), retry_at)).0.clone()
     }
 
-    /// The error also says what the engine has afterwards.
+    /// Reloads the engine with `wanted`. An error also says which version the engine has afterwards.
     async fn switch(&mut self, store: &Store, wanted: &Version, plan: Plan) -> Result<(), String> {
         let previous = self.loaded.version.clone();
         let origin = self.origin().map(str::to_owned);
@@ -588,7 +597,7 @@ impl<'a> Follower<'a> {
             self.engine.protocol() == Protocol::SglangAdapter && plan.settings.pages_adapters != Some(false);
         let (Some(fault), restore_fault) = reload.faults() else {
             self.loaded.profile = Some(plan.profile);
-            // An adapter does not bring the base model's weights back.
+            // Loading an adapter does not restore base weights that a sleep has discarded.
             self.loaded.has_slept &= !self.engine.protocol().reloads_in_place();
             if let Some((server, name)) = self.engine.server().zip(plan.settings.served_name)
                 && self.engine.protocol().reloads_in_place()
@@ -626,7 +635,8 @@ impl<'a> Follower<'a> {
         Err(format!("{}. {outcome}", fault.detail))
     }
 
-    /// What vLLM loads again after a failure if it has no known version. SGLang rolls back by itself.
+    /// Returns the path or hub name that vLLM loads again after a failure, if it had no known version. SGLang rolls
+    /// back by itself.
     fn origin(&self) -> Option<&str> {
         let is_vllm = matches!(self.engine.protocol(), Protocol::Vllm | Protocol::VllmAdapter);
         self.loaded.origin().filter(|_| is_vllm)
@@ -691,8 +701,9 @@ impl<'a> Follower<'a> {
         reload
     }
 
-    /// Runs beside a reload, which can go on past `--load-timeout` in order to leave the engine with whole weights.
-    /// The time that the engine takes to finish its running requests does not count.
+    /// Reports a reload that is overdue, and then one that exceeds `--load-timeout`. The reload itself can continue
+    /// past that timeout, in order to leave the engine with intact weights. The time that the engine takes to finish
+    /// its running requests does not count.
     async fn report_delays(&self, model: &ModelRef, drained: &tokio::sync::Notify) -> ! {
         let (mut report, limit) = (self.report.clone(), self.args.load_timeout);
         let drain = self.engine.server().map_or_default(|server| server.drain_time());

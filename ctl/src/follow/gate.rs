@@ -7,8 +7,8 @@ use mooncake_proto::{
     mesh::hash_id,
 };
 
-/// Why the engine's nodes are not ready. `spans` are the nodes that the user has named. Without them, an engine that may
-/// have several could have any of the pin's.
+/// Returns why the engine's nodes are not ready, if they are not. `spans` are the nodes that the user has named.
+/// Without them, an engine that may span several nodes waits for all of the pin's nodes.
 pub(super) fn missing_nodes(gate: &ReloadGate, spans: &[NodeId], is_on_one_node: bool) -> Option<String> {
     let lagging = Vec::from_iter(spans.iter().filter(|node| gate.lagging_nodes.contains(&node.0)));
     if !lagging.is_empty() {
@@ -32,7 +32,7 @@ pub(super) fn new_ticket(name: &str) -> u64 {
     hash_id(name) >> 32 << 32 | hash_id(JobId::generate().as_str()) >> 32
 }
 
-/// The ticket with which the engine of this name has a slot.
+/// Returns the ticket with which the engine of this name holds a slot, if it does.
 pub(super) fn granted_ticket(gate: &ReloadGate, name: &str) -> Option<u64> {
     gate.tickets
         .iter()
@@ -40,7 +40,7 @@ pub(super) fn granted_ticket(gate: &ReloadGate, name: &str) -> Option<u64> {
         .find(|ticket| ticket >> 32 == hash_id(name) >> 32)
 }
 
-/// Why the reload with this ticket has no slot.
+/// Returns why the reload with this ticket has no slot, or `None` if it has one.
 pub(super) fn missing_slot(gate: &ReloadGate, ticket: u64) -> Option<String> {
     (!gate.tickets.contains(&ticket)).then(|| match gate.is_stopped {
         true => "waiting, because a failed engine has stopped the rollout".into(),

@@ -5,32 +5,32 @@ use std::time::{Duration, Instant};
 
 /// An engine that has worked is unhealthy once its checks have failed for this long. A busy one can miss a few.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Between the checks of a healthy engine.
+/// The interval between the checks of a healthy engine.
 const INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// It has passed no check since it, or `follow`, was started.
+    /// The engine has passed no check since it or `follow` was started.
     Starting,
-    /// It has passed no check since its reload.
+    /// The engine has passed no check since its reload.
     Reloaded,
     Healthy {
-        /// The first and the last of the checks that it has passed in a row.
+        /// The times of the first and the last check in the current run of passed checks.
         since: Instant,
         checked: Instant,
     },
     Unhealthy,
-    /// Its port has closed.
+    /// The engine's port has closed.
     Down,
 }
 
 pub(super) struct Health {
     phase: Phase,
-    /// Since when its checks have failed, and why the last one did.
+    /// Since when the checks have been failing, and why the last one failed.
     failing: Option<(Instant, String)>,
-    /// When the last one failed.
+    /// When the last failed check ended.
     failed_at: Option<Instant>,
-    /// The patience with an engine that is starting.
+    /// How long the checks of a starting engine may fail before it counts as unhealthy.
     start_timeout: Duration,
 }
 
@@ -83,7 +83,7 @@ impl Health {
         (self.phase, self.failing) = (Phase::Starting, None);
     }
 
-    /// Records a failure that no start explains, such as a wrong key.
+    /// Records a failure that cannot be due to a slow start, such as a wrong key.
     pub(super) fn refuse(&mut self, why: String, now: Instant) {
         self.fail(why, now, now);
         if self.phase == Phase::Starting {
@@ -98,8 +98,8 @@ impl Health {
         }
     }
 
-    /// Earlier checks say nothing about the weights of this load, but an unavailable engine stays so until it passes one.
-    /// `is_first`: the engine had no weights of the pin.
+    /// Records that a load begins. Earlier checks do not apply to the new weights, but an unavailable engine stays so
+    /// until it passes a check. `is_first` means that the engine had no weights of the pin.
     pub(super) fn begin_load(&mut self, is_first: bool) {
         match self.phase {
             _ if is_first => self.restart(),
@@ -127,13 +127,13 @@ impl Health {
         self.phase == Phase::Down
     }
 
-    /// Whether its checks have failed for [`PATIENCE`].
+    /// Whether the engine's checks have failed for [`PATIENCE`].
     pub(super) fn has_failed_for_long(&self) -> bool {
         let span = self.failing.as_ref().zip(self.failed_at);
         span.is_some_and(|((since, _), last)| last - *since >= PATIENCE)
     }
 
-    /// Whether its latest checks have all passed, and span this time.
+    /// Whether the engine has passed every check for at least `time`.
     pub(super) fn has_passed_for(&self, time: Duration) -> bool {
         self.failing.is_none()
             && matches!(self.phase, Phase::Healthy { since, checked } if checked - since >= time)
@@ -145,7 +145,7 @@ pub(super) mod tests {
     use super::*;
     use EngineAvailability::{Available, Reloading, Starting, Unavailable};
 
-    /// The words of a story, in which `fail*3` stands for three times `fail`.
+    /// Splits a list of events, in which `fail*3` stands for three times `fail`.
     pub(in crate::follow) fn expand(events: &str) -> impl Iterator<Item = &str> {
         events.split_whitespace().flat_map(|event| {
             let (event, count) = event.split_once('*').unwrap_or((event, "1"));
@@ -153,7 +153,7 @@ pub(super) mod tests {
         })
     }
 
-    /// Each event takes 10 s.
+    /// Returns an engine's availability after these events, each of which takes 10 s.
     fn after(events: &str) -> EngineAvailability {
         let (mut health, mut now) = (Health::new(Duration::from_secs(100)), Instant::now());
         for event in expand(events) {
@@ -174,7 +174,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn an_engine_is_available_from_its_first_pass_until_its_port_closes_or_patience_ends() {
+    fn engine_is_available_from_its_first_pass_until_it_is_down_or_fails_too_long() {
         for (events, expected) in [
             ("close*5 fail*4", Starting),
             ("close*11", Unavailable),

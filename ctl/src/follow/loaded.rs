@@ -11,29 +11,31 @@ use std::path::PathBuf;
 
 #[derive(Default)]
 pub(super) struct Loaded {
-    /// What it said. If that changes, everything else is found out again.
+    /// What the engine last said about its model. If that changes, all other fields are determined again.
     seen: Option<Observation>,
-    /// The directories that it may have loaded. `None` if it has nothing to be compatible with.
+    /// The directories that the engine may have loaded. `None` if it has nothing that a new version must be compatible
+    /// with.
     candidates: Option<Vec<PathBuf>>,
-    /// What it has, or had before its weights became unknown.
+    /// The version that the engine has, or had before its weights became unknown.
     pub(super) version: Option<Version>,
     pub(super) is_unknown: bool,
     /// This process has replaced the weights that the engine had.
     was_replaced: bool,
-    /// It was found with unknown weights, and no reload has been tried since.
+    /// The engine was found with unknown weights, and no reload has been tried since.
     pub(super) needs_recovery: bool,
-    /// Of `version`, with the tokenizer of the last version that had one.
+    /// The profile of `version`, with the tokenizer of the last version that had one.
     pub(super) profile: Option<Profile>,
     /// The engine may unload the adapter in favor of others, and then loads it again on demand.
     pub(super) may_be_paged_out: bool,
-    /// It has been asleep since its weights were last loaded.
+    /// The engine has been asleep since its weights were last loaded.
     pub(super) has_slept: bool,
-    /// About a side effect of a reload, which lasts until the engine restarts.
+    /// A warning about a side effect of a reload, which lasts until the engine restarts.
     pub(super) warning: String,
 }
 
 impl Loaded {
-    /// Starts over from what the engine says. `steady` is a version that the pin has had ever since the engine was down.
+    /// Determines the loaded version anew from what the engine says. `steady` is the pin's version, if that has not
+    /// changed since the engine was down.
     pub(super) async fn identify(&mut self, store: &Store, seen: Observation, steady: Option<&ModelRef>) {
         let (version, candidates) = match store.identify(&seen, steady) {
             Identity::Nothing => (None, None),
@@ -54,8 +56,9 @@ impl Loaded {
         };
     }
 
-    /// What to show beside the status `loaded`. vLLM does not say at which level it slept, and a reload after every
-    /// sleep would interrupt the engines that have kept their weights.
+    /// Returns the warning to show with the status `loaded`. A sleep only causes a warning, because vLLM does not say
+    /// whether it discarded the weights, and a reload after every sleep would interrupt the engines that have kept
+    /// them.
     pub(super) fn caveat(&self) -> &str {
         match self.has_slept {
             true => {
@@ -66,7 +69,7 @@ impl Loaded {
         }
     }
 
-    /// Whether it has no weights of the pin, so that a load interrupts nothing.
+    /// Whether the engine has no weights of the pin, so that a load interrupts nothing.
     pub(super) fn is_empty(&self) -> bool {
         self.candidates.is_none()
     }
@@ -79,10 +82,10 @@ impl Loaded {
                 .is_some_and(|version| version.model == *model)
     }
 
-    /// Whether this is still true of an engine that says `seen`.
+    /// Whether this record is still valid for an engine that now reports `seen`.
     pub(super) fn is_as_seen(&self, seen: &Observation) -> bool {
         let is_paged_out = seen.has_other_adapters && self.may_be_paged_out;
-        // Requests bring it back from where it was last loaded.
+        // A request brings a paged-out adapter back from the path that it was last loaded from.
         let is_paged_in = self.may_be_paged_out
             && self
                 .version
@@ -114,7 +117,7 @@ impl Loaded {
         seen.path.as_deref()
     }
 
-    /// Takes the result of a reload of `new`, and what the engine said afterwards.
+    /// Records the result of a reload of `new`, and what the engine said afterwards.
     pub(super) fn record(&mut self, weights: Weights, new: &Version, seen: Option<Observation>) {
         (self.seen, self.is_unknown, self.needs_recovery) = (seen, weights == Weights::Unknown, false);
         if weights == Weights::Changed {
@@ -123,7 +126,7 @@ impl Loaded {
         }
     }
 
-    /// Why `new` cannot replace what the engine has, if it cannot.
+    /// Returns why `new` cannot replace what the engine has loaded, if it cannot.
     pub(super) async fn difference(&self, new: &mut Profile, ignored: &[Check]) -> Option<String> {
         if let Some(loaded) = &self.profile {
             return new.replace(loaded, ignored).err();

@@ -20,9 +20,10 @@ use std::{
     path::Path,
 };
 
-/// Of a document.
+/// The largest JSON document that is read.
 const MAX_BYTES: u64 = 128 << 20;
-/// Settings that say how a model was saved or trained. Engines take types from the tensors' side of the comparison.
+/// Settings that only say how a model was saved or trained. That includes the data type, which is compared in the
+/// tensors instead.
 const IGNORED_SETTINGS: &str = "transformers_version transformers.js_config _name_or_path _attn_implementation_autoset \
     use_cache dtype torch_dtype pad_token_id bos_token_id gradient_checkpointing unsloth_version";
 /// Settings that change the output if they are added or removed, whoever wrote the file.
@@ -33,7 +34,8 @@ const DECISIVE_SETTINGS: [&str; 5] = [
     "sliding_window",
     "architectures",
 ];
-/// Parts of names that differ between releases of transformers, and what they become, in this order.
+/// Parts of setting names that differ between releases of transformers, each with its replacement. They are applied in
+/// this order.
 const RENAMED_SETTINGS: [(&str, &str); 6] = [
     (".rope_scaling.", ".rope_parameters."),
     (".rope_parameters.full_attention.", ".rope_parameters."),
@@ -45,9 +47,9 @@ const RENAMED_SETTINGS: [(&str, &str); 6] = [
     (".rope_parameters.rope_theta", ".rope_theta"),
     (".rope_parameters.partial_rotary_factor", ".partial_rotary_factor"),
 ];
-/// Where a multimodal model has the settings of its language model, which older releases put at the top.
+/// The prefix of a multimodal model's language-model settings, which older releases put at the top level.
 const TEXT_PREFIX: &str = "text_config.";
-/// Compared byte by byte, unless both versions have a `tokenizer.json`.
+/// Vocabulary files that are compared byte by byte, unless both versions have a `tokenizer.json`.
 const VOCABULARIES: [&str; 5] = [
     "tokenizer.model",
     "spiece.model",
@@ -56,7 +58,7 @@ const VOCABULARIES: [&str; 5] = [
     "merges.txt",
 ];
 
-/// Engines cast these to the type that they run with.
+/// Tensor types that are interchangeable, because engines cast them to the type that they run with.
 const CASTABLE_TYPES: [&str; 3] = ["F32", "F16", "BF16"];
 
 /// A reason not to reload in place, which `--ignore` overrides.
@@ -79,7 +81,7 @@ pub(super) enum Check {
 }
 
 impl Check {
-    /// Those that compare two versions.
+    /// The checks that compare the files of two versions.
     pub(super) const OF_FILES: [Self; 3] = [Self::Tensors, Self::Config, Self::Tokenizer];
 }
 
@@ -93,19 +95,19 @@ pub(super) fn unreliable(cause: &str, check: &str) -> String {
 
 #[derive(Debug, Default)]
 pub(super) struct Profile {
-    /// Of all of its files.
+    /// The total size of the version's files.
     pub(super) size_bytes: u64,
-    /// Of the safetensors files in the directory itself, by name.
+    /// The tensors of the safetensors files at the top level of the directory, by name.
     tensors: BTreeMap<String, Tensor>,
-    /// `config.json`, with nested names joined by dots.
+    /// The settings in `config.json`, with nested names joined by dots.
     settings: BTreeMap<String, Value>,
     writer: Value,
-    /// Those of `config.json` and `generation_config.json`, which engines join.
+    /// The end-of-sequence token ids of both `config.json` and `generation_config.json`, which engines combine.
     end_tokens: BTreeSet<u64>,
     generation_ends: BTreeSet<u64>,
-    /// The tokenizer's own end token. Engines stop at it anyway, and a trainer adds it to the others.
+    /// The tokenizer's own end token. Engines stop at it anyway, and a trainer may add it to the configured end tokens.
     tokenizer_end: Option<u64>,
-    /// The digest of each part that the version has.
+    /// The digest of each part of the tokenizer that the version has.
     tokenizer: BTreeMap<&'static str, Digest>,
     startup: StartupFiles,
     /// The file that says that the weights are quantized.
@@ -113,7 +115,7 @@ pub(super) struct Profile {
 }
 
 impl Profile {
-    /// Fails if the directory holds no whole model.
+    /// Reads a version's profile. Fails if the directory does not hold a complete model.
     pub(super) async fn read(directory: &Path) -> Result<Self, String> {
         let directory = directory.to_owned();
         let read = tokio::task::spawn_blocking(move || Self::read_now(&directory));
@@ -140,7 +142,7 @@ impl Profile {
             read.ok().map(|_| bytes)
         };
         let document = |name: &str| bytes(name).map(|bytes| parse(&bytes));
-        // Engines read only the files of an index, and fail if one is missing.
+        // If there is an index, engines read only the files that it lists, and fail if one is missing.
         let names = tree.files.iter().map(|file| &*file.path);
         let index = document("model.safetensors.index.json").unwrap_or_default();
         let weights: BTreeSet<_> = match index["weight_map"].as_object() {
@@ -158,13 +160,14 @@ impl Profile {
                 cut(name)
             ));
         }
-        // Weights that are not understood cannot be compared, but a command may know how to load them.
+        // Skip weights that cannot be parsed. They cannot be compared, but an `--exec` command may know how to load
+        // them.
         let headers: io::Result<Vec<_>> = weights.iter().map(|name| header(&directory.join(name))).collect();
         profile.tensors.extend(headers.into_iter().flatten().flatten());
         profile.set_settings(document("config.json").unwrap_or_default());
         profile.startup = StartupFiles::read(&present, bytes);
         profile.quantized_by = kind::quantized_by(&profile.settings, &present);
-        // Some tools save the tied copy too, which engines skip.
+        // With tied embeddings, some tools also save the output head's copy, which engines skip.
         let tied = profile
             .settings
             .get("tie_word_embeddings")
@@ -228,7 +231,8 @@ impl Profile {
                     let name = RENAMED_SETTINGS
                         .iter()
                         .fold(name, |name, (old, new)| name.replace(old, new));
-                    // The other two follow from the model's type, and only some releases write them.
+                    // Drop defaults, which only some releases write. `mrope` and `axial` count too, because they follow
+                    // from the model's type.
                     let is_default = (name.ends_with(".rope_type")
                         && matches!(value.as_str(), Some("default" | "mrope" | "axial")))
                         || (name.ends_with(".rope_theta") && value.as_f64() == Some(10_000.0));
@@ -242,7 +246,7 @@ impl Profile {
         }
     }
 
-    /// Why no engine can be trusted to reload this model in place.
+    /// Returns why no engine can be trusted to reload this model in place, if so.
     pub(super) fn obstacle(&self, ignored: &[Check]) -> Option<String> {
         if let Some(file) = self.quantized_by.filter(|_| !ignored.contains(&Check::Quantized)) {
             return Some(unreliable(
@@ -258,8 +262,8 @@ impl Profile {
         Some(unreliable(&cause, "hybrid"))
     }
 
-    /// Fails with the first reason why this version cannot take the place of `loaded` in a running engine. The engine
-    /// keeps its tokenizer, so a version without one inherits it, and with it the startup files that it lacks.
+    /// Fails with the first reason why this version cannot replace `loaded` in a running engine. The engine keeps its
+    /// tokenizer, so a version without one inherits it, along with the startup files that it lacks.
     pub(super) fn replace(&mut self, loaded: &Self, ignored: &[Check]) -> Result<(), String> {
         if self.tokenizer.is_empty() && !loaded.tokenizer.is_empty() {
             self.startup.inherit(&loaded.startup);
@@ -371,7 +375,7 @@ fn is_end_token(setting: &str) -> bool {
     setting.trim_start_matches(TEXT_PREFIX) == "eos_token_id"
 }
 
-/// One id, or a list of them.
+/// Reads a setting that is either one token id or a list of them.
 fn token_ids(ids: &Value) -> BTreeSet<u64> {
     let ids = ids.as_array().map_or(std::slice::from_ref(ids), Vec::as_slice);
     ids.iter().filter_map(Value::as_f64).map(|id| id as u64).collect()
@@ -386,8 +390,8 @@ fn differences<'a, K: Ord, V: PartialEq>(
         .filter(|(_, old, new)| old != new)
 }
 
-/// Python also writes `NaN` and `Infinity`, which become what transformers 5 writes for them. A file that is no JSON
-/// even then is equal only to the same bytes.
+/// Parses JSON as Python writes it. `NaN` and `Infinity` are converted to what transformers 5 writes for them. A file
+/// that is still invalid gives a value that equals only that of the same bytes.
 fn parse(bytes: &[u8]) -> Value {
     let respelled = || {
         let (mut rest, mut json, mut is_quoted) = (bytes, Vec::new(), false);
@@ -410,7 +414,8 @@ fn parse(bytes: &[u8]) -> Value {
     parsed.unwrap_or_else(|_| json!({"model": {"vocab": Digest::sha256(bytes).to_string()}}))
 }
 
-/// Which text each token stands for. Padding and truncation are left out, because training sets them.
+/// Returns a digest of the text that each token stands for. Padding and truncation are omitted, because training sets
+/// them.
 fn vocabulary(mut tokenizer: Value) -> Digest {
     let mut take = |pointer| {
         tokenizer
@@ -419,7 +424,7 @@ fn vocabulary(mut tokenizer: Value) -> Digest {
             .unwrap_or_default()
     };
     let (vocab, merges, added) = (take("/model/vocab"), take("/model/merges"), take("/added_tokens"));
-    // A merge was one string, and is now a pair.
+    // Older tokenizer files store a merge as one string, and newer ones as a pair.
     let merges = merges
         .as_array()
         .into_iter()
@@ -440,8 +445,8 @@ fn vocabulary(mut tokenizer: Value) -> Digest {
     ]))
 }
 
-/// The steps that change letters before text is split. Whenever transformers 5 saves a tokenizer, it rebuilds the other
-/// steps and the pre-tokenizer from its class, so those cannot be compared.
+/// Returns a digest of the normalizer steps that change characters before text is split. Whenever transformers 5 saves
+/// a tokenizer, it rebuilds the other steps and the pre-tokenizer from its class, so those cannot be compared.
 fn normalizer(normalizer: &Value) -> Digest {
     let steps = normalizer["normalizers"].as_array();
     let steps = steps.map_or(std::slice::from_ref(normalizer), Vec::as_slice);

@@ -1,27 +1,29 @@
 //! One reload, as a state machine without I/O. It says which step comes next, and is told how that went.
 //!
-//! However its steps fail, it ends in one of two ways: the engine serves one whole version, or it is out of service and
-//! [marked](Step::Mark) so that another `follow` knows why.
+//! However its steps fail, it ends in one of two ways: the engine serves one complete version, or it is out of service
+//! and [marked](Step::Mark) so that another `follow` knows why.
 
 #[cfg(test)]
 mod tests;
 
-/// Of a step that brings the engine back into service or resets its cache, and of the replacement of an adapter that requests keep loading.
+/// The most attempts at a step that brings the engine back into service or resets its cache, and at replacing an
+/// adapter that requests keep loading again.
 const MAX_TRIES: u32 = 3;
 
 /// How an engine is reloaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Protocol {
-    /// Writes over its weights, and neither waits for requests nor rolls back. So a load that fails has damaged them, unless
-    /// it [had no effect](Fault::had_no_effect).
+    /// vLLM overwrites its weights, and neither waits for requests nor rolls back. So a failed load has damaged the
+    /// weights, unless it [had no effect](Fault::had_no_effect).
     Vllm,
-    /// Waits for running requests, and rolls back a load that it rejects.
+    /// SGLang waits for running requests, and rolls back a load that it rejects.
     Sglang,
-    /// Replaces an adapter while it serves, and keeps what the old one has left in its prefix cache.
+    /// vLLM replaces an adapter while it serves, and keeps the old adapter's entries in its prefix cache.
     VllmAdapter,
-    /// Must unload an adapter first, while it is paused, or a request would load the old one again.
+    /// SGLang must unload an adapter first, and be paused meanwhile. Otherwise a request would load the old adapter
+    /// again.
     SglangAdapter,
-    /// `--exec`.
+    /// The command of `--exec` does the reload.
     Command,
 }
 
@@ -35,7 +37,7 @@ impl Protocol {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Target {
     New,
-    /// What the engine had before.
+    /// The version that the engine had before the reload.
     Previous,
 }
 
@@ -50,7 +52,7 @@ pub(super) enum Step {
     Load(Target),
     /// Asks the engine whether it has the version.
     Verify(Target),
-    /// Discards the keys and values that the target's predecessor has computed.
+    /// Discards the KV cache entries that were computed with the adapter that the target has replaced.
     ResetCache(Target),
     /// Replaces the mark with the version's name.
     Label(Target),
@@ -63,15 +65,15 @@ pub(super) enum Step {
 pub(super) enum FaultKind {
     /// Nothing listens at the engine's address.
     Down,
-    /// It has not acted on the request, as with a wrong key or a loader that cannot reload.
+    /// The engine has not acted on the request, as with a wrong key or a loader that cannot reload.
     Ignored,
-    /// It has no such route, and so has not acted either.
+    /// The engine has no such route, so it has not acted on the request either.
     NoRoute,
-    /// It has responded that the request is wrong.
+    /// The engine has rejected the request as invalid.
     Rejected,
-    /// It has failed, perhaps halfway.
+    /// The engine has failed to carry out the request, perhaps halfway.
     Failed,
-    /// There was no response, so it may still be at work.
+    /// There was no response, so the engine may still be working on the request.
     Lost,
     /// The old adapter has been loaded again since it was unloaded.
     Occupied,
@@ -80,7 +82,8 @@ pub(super) enum FaultKind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Fault {
     pub(super) kind: FaultKind,
-    /// For people. It does not name the directory, so two loads that fail for one reason have the same.
+    /// The message for the user. It omits the directory, so that two loads that fail for the same reason have equal
+    /// messages.
     pub(super) detail: String,
 }
 
@@ -104,32 +107,32 @@ impl Fault {
 pub(super) enum Weights {
     /// The engine has what it had before, perhaps loaded again.
     Untouched,
-    /// It has the new version.
+    /// The engine has the new version.
     Changed,
-    /// It may have a mixture.
+    /// The engine may have a mixture of both versions.
     Unknown,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct Reload {
     protocol: Protocol,
-    /// What the engine had before is still there to be loaded.
+    /// Whether the engine's previous weights are still available to be loaded again.
     can_restore: bool,
     initial: Weights,
     weights: Weights,
     next: Option<Step>,
-    /// These two are set whenever they may be true.
+    /// `is_paused` and `is_marked` err on the side of true: they are also set if the step's outcome is unknown.
     is_paused: bool,
     is_marked: bool,
     is_disabled: bool,
     tries: u32,
-    /// Why the new version is not loaded, and why the previous one is not.
+    /// Why the new version could not be loaded. `restore_fault` is why the previous one could not be restored.
     fault: Option<Fault>,
     restore_fault: Option<Fault>,
 }
 
 impl Reload {
-    /// `weights` is `Unknown` if an earlier reload has left them so.
+    /// Starts a reload. `weights` is `Unknown` if an earlier reload has left the engine's weights unknown.
     pub(super) fn new(protocol: Protocol, weights: Weights, can_restore: bool) -> Self {
         let is_disabled = weights == Weights::Unknown && protocol.reloads_in_place();
         Self {
@@ -150,7 +153,7 @@ impl Reload {
         }
     }
 
-    /// `None` once the reload has ended.
+    /// Returns the step to perform next, or `None` once the reload has ended.
     pub(super) fn next(&self) -> Option<Step> {
         self.next
     }
@@ -169,12 +172,12 @@ impl Reload {
         self.is_paused && !self.is_disabled
     }
 
-    /// Why the new version is not loaded, and why the previous one is not.
+    /// Returns why the new version could not be loaded, and why the previous one could not be restored.
     pub(super) fn faults(&self) -> (Option<&Fault>, Option<&Fault>) {
         (self.fault.as_ref(), self.restore_fault.as_ref())
     }
 
-    /// Takes the result of [`Self::next`].
+    /// Takes the result of the step that [`Self::next`] returned, and determines the next one.
     pub(super) fn advance(&mut self, result: Result<(), Fault>) {
         let Some(step) = self.next else { return };
         let may_have_acted = !result.as_ref().is_err_and(Fault::had_no_effect);
@@ -197,7 +200,7 @@ impl Reload {
                     ..
                 }),
             ) => Some(Step::Load(target)),
-            // vLLM can only say what it was told.
+            // vLLM's weights are not verified, because it only reports the label that `follow` gives it.
             (Step::Load(target), Ok(())) if self.protocol != Protocol::Vllm => Some(Step::Verify(target)),
             (Step::Verify(target), Ok(())) if self.protocol == Protocol::VllmAdapter => {
                 Some(Step::ResetCache(target))
@@ -207,7 +210,7 @@ impl Reload {
                     Target::New => Weights::Changed,
                     Target::Previous => Weights::Untouched,
                 };
-                // SGLang takes the version's name with the load.
+                // SGLang gets the version's label with the load, which clears the mark.
                 self.is_marked &= self.protocol == Protocol::Vllm;
                 self.settle()
             }
@@ -256,7 +259,7 @@ impl Reload {
         } else {
             &mut self.restore_fault
         } = Some(fault);
-        // An engine that has not taken the first step cannot take a load either.
+        // Restore only if the load has begun. An engine that has refused the first step would refuse that load too.
         let has_begun = was_loading
             || self.weights != self.initial
             || matches!(self.next, Some(Step::Verify(_) | Step::ResetCache(_)));
@@ -269,11 +272,11 @@ impl Reload {
         }
         match (self.protocol, kind) {
             _ if !was_loading => {}
-            // It rejects every version for one reason, so no load has written anything.
+            // SGLang rejects every version for the same reason, so no load has written anything.
             (Protocol::Sglang, FaultKind::Rejected) if is_alike => {
                 (self.weights, self.restore_fault) = (self.initial, None)
             }
-            // It ends with one version or the other, and then says which.
+            // SGLang will finish with one version or the other, and then report which.
             (Protocol::Sglang, FaultKind::Lost) if is_alike && self.initial != Weights::Unknown => {
                 return None;
             }
@@ -282,7 +285,7 @@ impl Reload {
         self.settle()
     }
 
-    /// The next step towards the end, once nothing more is to be loaded.
+    /// Returns the next step that finishes the reload, once nothing more is to be loaded.
     fn settle(&mut self) -> Option<Step> {
         self.tries = 0;
         let holding = match self.weights {

@@ -14,7 +14,8 @@ use url::Url;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// A name in the abstract socket namespace. The containers of a pod share that, and the kernel frees it with its process.
+/// A lock that is held by binding a name in the abstract socket namespace. The containers of a pod share that
+/// namespace, and the kernel frees the name when its process exits.
 pub(super) struct ReloadLock {
     _socket: UnixDatagram,
 }

@@ -19,19 +19,19 @@ use tokio::{sync::Mutex, time::timeout};
 use tokio_util::task::AbortOnDropHandle;
 use url::Url;
 
-/// For a question. A server that is busy with requests still responds to these.
+/// The timeout of a query. A server responds to queries even while it is busy with requests.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// SGLang gives up on its own health check after 20 s.
+/// The timeout of a health check. SGLang gives up on its own check after 20 s.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(25);
-/// How long after `--load-timeout` a load is taken to have ended, if its connection says nothing.
+/// How long after `--load-timeout` a load whose request has no response is assumed to have ended.
 const OVERDUE_TIMEOUT: Duration = Duration::from_secs(3600);
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 const MAX_KEY_FILE_BYTES: u64 = 4096;
-/// Of an error that a server gives.
+/// The most characters that are kept of a server's error message.
 const MAX_REASON_CHARS: usize = 300;
 /// A server's weight version until somebody sets one.
 const UNLABELED: &str = "default";
-/// Starts the weight version while the weights are unknown. The version that they had before follows it.
+/// The prefix of a server's weight version while its weights are unknown. The previous weight version follows it.
 const MARK: &str = "mooncake-loading";
 /// Parts of the errors with which vLLM 0.36 and 0.30 say that their loader cannot reload, before they write a weight.
 const VLLM_REFUSALS: [&str; 2] = ["does not support iterating weights", "Model reloading with"];
@@ -39,17 +39,18 @@ const VLLM_REFUSALS: [&str; 2] = ["does not support iterating weights", "Model r
 /// What a server says about its model.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Observation {
-    /// The path or hub name that it has loaded. vLLM keeps the one that it started with.
+    /// The path or hub name that the server has loaded. vLLM keeps reporting the one that it started with.
     pub(super) path: Option<String>,
     /// vLLM's weight version, or the one before the mark.
     pub(super) label: Option<String>,
-    /// Its weights have been replaced since it loaded `path`.
+    /// The server's weights have been replaced since it loaded `path`.
     pub(super) is_relabeled: bool,
-    /// Whether a reload has set its weight version since it started. `None` for an adapter, or if another program has set it.
+    /// Whether a reload has set the server's weight version since it started. `None` for an adapter, or if another
+    /// program has set the version.
     pub(super) is_reloaded: Option<bool>,
-    /// A reload has left its weights unknown.
+    /// A reload has left the server's weights unknown.
     pub(super) is_marked: bool,
-    /// It lacks the adapter, and lists others, which may have displaced it.
+    /// The server lacks the adapter, and lists others, which may have displaced it.
     pub(super) has_other_adapters: bool,
 }
 
@@ -92,7 +93,7 @@ fn authorized(request: RequestBuilder, key: Option<&String>) -> RequestBuilder {
     key.into_iter().fold(request, RequestBuilder::bearer_auth)
 }
 
-/// Null if the server lacks the route.
+/// Turns the error for a route that the server lacks into a null response.
 fn if_routed(response: Result<Value, Fault>) -> Result<Value, Fault> {
     match response {
         Err(fault) if fault.kind == FaultKind::NoRoute => Ok(Value::Null),
@@ -101,12 +102,13 @@ fn if_routed(response: Result<Value, Fault>) -> Result<Value, Fault> {
 }
 
 impl Server {
-    /// `None` if the options name no server.
+    /// Returns the server that the options name, if any.
     pub(super) fn new(args: &FollowArgs) -> Result<Option<Self>, Failure> {
         let Some(url) = args.sglang.as_ref().or(args.vllm.as_ref()) else {
             return Ok(None);
         };
-        // After an error, vLLM closes the connection without announcing it, which would lose the next request.
+        // Do not pool connections. After an error, vLLM closes the connection without announcing it, which would lose
+        // the next request.
         let (direct, proxied) = http::unpooled_clients(url.scheme() == "https")?;
         let admin_key = key(args.admin_key_file.as_deref(), "SGLANG_ADMIN_API_KEY")?;
         Ok(Some(Self {
@@ -158,10 +160,11 @@ impl Server {
             return Ok(Settings::of_vllm(&info));
         }
         let mut settings = Settings::of_vllm_adapter(&info, self.adapters().await?.len());
-        // Without development mode it cannot be drained, but running requests keep an adapter that is unloaded.
+        // Without development mode, vLLM cannot be drained. So unload the adapter first, which lets running requests
+        // keep the old one.
         settings.lacks_adapter_room |= info.is_null() && self.drains();
         if self.caches_by_adapter_name().await? {
-            // The route takes only POST, so this changes nothing.
+            // The route takes only POST, so a GET tests whether it exists without resetting anything.
             let probed = self.get("reset_prefix_cache").await;
             settings.caches_by_adapter_name = true;
             settings.lacks_cache_reset = probed.is_err_and(|fault| fault.kind == FaultKind::NoRoute);
@@ -169,7 +172,7 @@ impl Server {
         Ok(settings)
     }
 
-    /// Whether vLLM would use one adapter's keys and values for its successor.
+    /// Whether vLLM would reuse an adapter's KV cache entries for a new adapter of the same name.
     pub(super) async fn caches_by_adapter_name(&self) -> Result<bool, Fault> {
         let release = if_routed(self.get("version").await)?;
         Ok(release["version"]
@@ -177,7 +180,8 @@ impl Server {
             .is_some_and(settings::caches_by_adapter_name))
     }
 
-    /// Makes vLLM compute all keys and values again, also those of running requests. Without the route, this does nothing.
+    /// Makes vLLM recompute its KV cache, including that of running requests. Does nothing if the server lacks the
+    /// route.
     pub(super) async fn reset_cache(&self) -> Result<(), Fault> {
         let reset = self
             .post("reset_prefix_cache?reset_running_requests=true", json!({}))
@@ -209,7 +213,7 @@ impl Server {
         seen.path = text(&info["model_path"]);
         if self.is_vllm {
             seen.label = Some(earlier.unwrap_or(version).to_owned()).filter(|label| label != UNLABELED);
-            // The mark of an earlier release does not say what it replaced.
+            // An empty label is the mark of an earlier release, which did not record the version that it replaced.
             seen.is_relabeled = seen
                 .label
                 .as_ref()
@@ -228,7 +232,7 @@ impl Server {
         }
     }
 
-    /// A server that lacks the route, or does not let `follow` use it, passes.
+    /// Runs a health check. It passes if the server lacks the route, or does not let `follow` use it.
     pub(super) async fn check_health(&self) -> Result<(), Fault> {
         let route = if self.is_vllm { "health" } else { "health_generate" };
         let request = self.client.get(self.route(route)).timeout(HEALTH_TIMEOUT);
@@ -239,7 +243,7 @@ impl Server {
         }
     }
 
-    /// `None` if it does not respond.
+    /// Whether the server has the adapter, or `None` if it does not respond.
     async fn has_adapter(&self) -> Option<bool> {
         Some(self.observe().await.ok()?.path.is_some())
     }
@@ -266,13 +270,14 @@ impl Server {
             .unwrap_or_default())
     }
 
-    /// vLLM says the same of a mere pause.
+    /// Whether vLLM is asleep. It also reports a mere pause as sleep, so this checks that sleep mode is enabled.
     pub(super) async fn is_asleep(&self) -> Result<bool, Fault> {
         let is_sleeping = self.is_vllm && if_routed(self.get("is_sleeping").await)?["is_sleeping"] == true;
         Ok(is_sleeping && self.settings().await?.can_sleep)
     }
 
-    /// Whether a `follow` that was killed can have left it paused without a mark. SGLang does not say.
+    /// Whether a killed `follow` may have left the server paused without a mark. SGLang does not report whether it is
+    /// paused.
     pub(super) async fn may_be_left_paused(&self) -> Result<bool, Fault> {
         Ok(match self.protocol() {
             Protocol::VllmAdapter if !self.drains() => false,
@@ -315,16 +320,17 @@ impl Server {
         if let Ok(Err(fault)) = timeout(limit, drained).await {
             return Err(fault);
         }
-        // Even a complete drain leaves preempted requests in the queue, with a part of their answers.
+        // Even a complete drain leaves preempted requests in the queue, with part of their output.
         for route in ["pause?mode=abort", "pause?mode=keep"] {
-            // The engine is paused by now, so no failure is one without an effect.
+            // The engine is paused by now, so a failure must not be reported as having had no effect.
             let paused = self.post(route, json!({})).await;
             paused.map_err(|fault| Fault::new(FaultKind::Failed, fault.detail))?;
         }
         Ok(())
     }
 
-    /// Whether running requests would see the adapter change. They keep one that is unloaded first.
+    /// Whether the engine must be paused, because running requests would see the adapter change. They do not if the
+    /// adapter is unloaded first, because they then keep the old one.
     async fn must_pause_for_adapter(&self) -> Result<bool, Fault> {
         Ok(self.drains()
             && self.has_adapter().await != Some(false)
@@ -332,7 +338,7 @@ impl Server {
             && !self.is_disabled_by_base().await)
     }
 
-    /// Whether this is an adapter's `follow`, and that of the base model has taken the engine out of service.
+    /// Whether this `follow` is for an adapter, and the base model's `follow` has taken the engine out of service.
     async fn is_disabled_by_base(&self) -> bool {
         let route = if self.is_vllm { "weight_info" } else { "model_info" };
         let is_marked = |info: Value| {
@@ -382,7 +388,7 @@ impl Server {
             Step::Pause if self.is_vllm => self.pause_vllm().await,
             // In this mode, vLLM refuses requests instead of keeping them waiting.
             Step::Disable if self.is_vllm => self.post("pause?mode=abort", json!({})).await,
-            // Pausing aborts every running request, and without an adapter there is nothing to replace.
+            // Skip these steps if there is no adapter to replace, because pausing aborts every running request.
             Step::Pause | Step::Unload(_) if self.has_adapter().await == Some(false) => Ok(()),
             Step::Pause | Step::Disable => self.post("pause_generation", json!({"mode": "abort"})).await,
             Step::Resume => self.resume().await,
@@ -398,7 +404,8 @@ impl Server {
                 self.post(route, json!({"lora_name": self.lora})).await
             }
             Step::ResetCache(_) => self.reset_cache().await,
-            // SGLang would refuse the name only after it has loaded the adapter, and never free that.
+            // Check for the old adapter first. SGLang would refuse the duplicate name only after loading the new
+            // adapter, and never free it.
             Step::Load(_)
                 if self.protocol() == Protocol::SglangAdapter && self.has_adapter().await == Some(true) =>
             {
@@ -413,7 +420,7 @@ impl Server {
             }
             Step::Verify(target) => match self.observe().await {
                 Ok(seen) if seen.path.as_deref() == Some(&describe(target).0) => Ok(()),
-                // Another adapter can displace it at any time.
+                // Other adapters can displace this one at any time, so its absence does not mean that the load failed.
                 Ok(seen) if seen.has_other_adapters && !self.is_vllm => Ok(()),
                 Ok(seen) => {
                     let has = cut(seen.path.as_deref().unwrap_or("nothing"));
@@ -560,7 +567,7 @@ impl Server {
                 ". Start vLLM with --enable-lora and VLLM_ALLOW_RUNTIME_LORA_UPDATING=1",
             ),
             (404, _) => (FaultKind::NoRoute, ". Check that this is SGLang's own address"),
-            // From a proxy, behind which the engine may still be at work.
+            // These statuses come from a proxy. The engine behind it may still be working on the request.
             (502 | 504, _) => (FaultKind::Lost, ""),
             (_, Protocol::Vllm) if VLLM_REFUSALS.iter().any(|part| reason.contains(part)) => (
                 FaultKind::Ignored,

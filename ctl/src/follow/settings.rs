@@ -4,22 +4,23 @@ use super::profile::{Check, unreliable};
 use mooncake_proto::text::cut;
 use serde_json::Value;
 
-/// Parts of the names of vLLM's connectors that store keys and values. The others only pass them between engines.
+/// Substrings of the names of the vLLM connectors that store KV cache entries. The others only pass entries between
+/// engines.
 const STORING_CONNECTORS: [&str; 6] = ["Store", "Storage", "LMCache", "HF3FS", "FlexKV", "Example"];
 /// The last release of vLLM whose prefix cache knows an adapter only by its name.
 const LAST_CACHING_BY_NAME: [u32; 2] = [0, 30];
 
-/// `None` stands for what the server does not say.
+/// The server's settings that matter for a reload. `None` stands for a value that the server does not report.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Settings {
     pub(super) nodes: Option<u64>,
-    /// Whether it unloads adapters by itself, and loads them again on demand.
+    /// Whether the server unloads adapters by itself, and loads them again on demand.
     pub(super) pages_adapters: Option<bool>,
-    /// Set if it differs from the model's path.
+    /// The served model name, if it differs from the model's path.
     pub(super) served_name: Option<String>,
-    /// It decodes speculatively, and so may use a model's own draft head.
+    /// The server decodes speculatively, and so may use a model's own draft head.
     pub(super) speculates: bool,
-    /// It can release its memory on request.
+    /// The server can release its memory on request.
     pub(super) can_sleep: bool,
     /// vLLM lists more adapters than it can hold. A queued request could then load a replaced adapter again, under the number
     /// that it shares with its successor.
@@ -36,22 +37,24 @@ fn text(value: &Value) -> Option<String> {
     value.as_str().filter(|text| !text.is_empty()).map(str::to_owned)
 }
 
-/// The name of a vLLM connector whose keys and values outlast a reload.
+/// Returns the name of a vLLM connector, if the KV cache entries that it stores outlast a reload.
 fn storing_connector(connector: &Value) -> Option<String> {
-    // Offloading resets its tier in memory, but not those behind it.
+    // The offloading connector resets its in-memory tier, but not its secondary tiers.
     let has_tiers = !connector["kv_connector_extra_config"]["secondary_tiers"][0].is_null();
     text(&connector["kv_connector"])
         .filter(|name| has_tiers || STORING_CONNECTORS.iter().any(|part| name.contains(part)))
 }
 
-/// Takes vLLM's release. One that is not understood may be old.
+/// Whether this release of vLLM keys its prefix cache only by an adapter's name. A release that cannot be parsed counts
+/// as old.
 pub(super) fn caches_by_adapter_name(release: &str) -> bool {
     let mut numbers = release.split('.').map(|number| number.parse().unwrap_or(0));
     [(); 2].map(|()| numbers.next().unwrap_or(0)) <= LAST_CACHING_BY_NAME
 }
 
 impl Settings {
-    /// From `/server_info`, and from `/hicache/storage-backend`, which also shows a backend that was attached later.
+    /// Reads SGLang's settings from `/server_info`, and from `/hicache/storage-backend`, which also shows a backend
+    /// that was attached later.
     pub(super) fn of_sglang(info: &Value, hicache: Option<&Value>) -> Self {
         let unless_model = |name: &str| text(&info[name]).filter(|path| info["model_path"] != **path);
         let backend = hicache.and_then(|hicache| hicache.get("hicache_storage_backend"));
@@ -71,7 +74,7 @@ impl Settings {
         }
     }
 
-    /// From `/server_info?config_format=json`.
+    /// Reads vLLM's settings from `/server_info?config_format=json`.
     pub(super) fn of_vllm(info: &Value) -> Self {
         let config = &info["vllm_config"];
         let (parallel, speculative) = (&config["parallel_config"], &config["speculative_config"]);
@@ -96,7 +99,8 @@ impl Settings {
         }
     }
 
-    /// For a vLLM that lists this many adapters. One that does not show its settings holds at least one.
+    /// Reads the settings of a vLLM that lists `listed` adapters. If it does not show its capacity, it is assumed to
+    /// hold one adapter.
     pub(super) fn of_vllm_adapter(info: &Value, listed: usize) -> Self {
         let capacity = info["vllm_config"]["lora_config"]["max_cpu_loras"].as_u64();
         Self {
@@ -105,11 +109,11 @@ impl Settings {
         }
     }
 
-    /// Why keys and values of an adapter would outlast its replacement.
+    /// Returns why an adapter's KV cache entries would outlast its replacement, if they would.
     pub(super) fn stale_adapter_cache(&self, ignored: &[Check]) -> Option<String> {
         let remedy = match (self.lacks_cache_reset, self.lacks_adapter_room) {
             (true, _) => "Start it with VLLM_SERVER_DEV_MODE=1, so that its cache can be reset",
-            // The requests of an unloaded adapter keep it, and would fill the cache again.
+            // Running requests keep an unloaded adapter, and would fill the cache with its entries again.
             (_, true) => "Start it with a --max-cpu-loras that fits all of its adapters",
             _ => return None,
         };
@@ -120,14 +124,14 @@ impl Settings {
         })
     }
 
-    /// Why the server cannot take any other adapter or weights.
+    /// Returns why the server can reload neither adapters nor weights, if so.
     pub(super) fn split_state(&self, ignored: &[Check]) -> Option<String> {
         (self.tokenizer_workers > 1 && !ignored.contains(&Check::Workers)).then(|| {
             "the engine has several tokenizer workers, of which only one would learn of the reload".into()
         })
     }
 
-    /// Why the server cannot take any other weights in place.
+    /// Returns why the server cannot reload its weights in place, if so.
     pub(super) fn obstacle(&self, ignored: &[Check]) -> Option<String> {
         let draft = self
             .draft_model
@@ -168,7 +172,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn several_tokenizer_workers_do_not_share_a_reload() {
+    fn several_tokenizer_workers_prevent_a_reload() {
         let settings = |count: u64| Settings::of_sglang(&json!({"tokenizer_worker_num": count}), None);
         assert!(settings(2).split_state(&[]).is_some());
         assert_eq!(
@@ -180,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_separate_draft_model_external_storage_and_quantization_are_obstacles() {
+    fn only_a_separate_draft_model_external_storage_and_quantization_prevent_a_reload() {
         let sglang =
             |name: &str, value: &str| Settings::of_sglang(&json!({"model_path": "/m", name: value}), None);
         let vllm = |name: &str, value| Settings::of_vllm(&json!({"vllm_config": {name: value}}));
@@ -251,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn adapters_have_room_only_if_all_fit_max_cpu_loras() {
+    fn adapter_capacity_suffices_only_if_all_adapters_fit_max_cpu_loras() {
         let two = json!({"vllm_config": {"lora_config": {"max_loras": 1, "max_cpu_loras": 2}}});
         for (info, listed, lacks_room) in [
             (&two, 2, false),

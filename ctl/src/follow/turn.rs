@@ -1,7 +1,8 @@
-//! An engine's turns under `--max-reloading`, and the verdict on each (rules 1 and 3 in `docs/rollouts.md`). The caller
-//! supplies the facts and the time.
+//! An engine's turns (permissions to reload) under `--max-reloading`, and the verdict on each (rules 1 and 3 in
+//! `docs/rollouts.md`). The caller supplies the observations and the time.
 //!
-//! A report has no field for the verdict. A failed turn sets `has_failed`, and an abandoned one has its ticket in `unused_ticket`.
+//! A report has no field for the verdict. A failed turn sets `has_failed`, and an abandoned one has its ticket in
+//! `unused_ticket`.
 
 use super::health::Health;
 use mooncake_proto::{
@@ -10,31 +11,31 @@ use mooncake_proto::{
 };
 use std::time::{Duration, Instant};
 
-/// Each stage has the turn's ticket.
+/// The progress of a turn. Every stage but `None` holds the turn's ticket.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 enum Stage {
     #[default]
     None,
     Asking(u64),
     Loading(u64),
-    /// The engine was loaded at this time, and has yet to prove healthy.
+    /// The load ended at this time, and the engine has yet to prove healthy.
     Trial(u64, Instant),
     /// An earlier `follow` was killed in this turn. The trial starts over once the engine is up.
     Inherited(u64),
 }
 
-/// What `follow` knows after a look at its engine.
+/// What `follow` knows after polling its engine.
 pub(super) struct Facts<'a> {
     pub(super) health: &'a Health,
     /// The tickets that the leader has granted.
     pub(super) granted: &'a [u64],
     /// The node links the pin's good version, which has already proved itself.
     pub(super) is_good_version: bool,
-    /// It is not paused, and has yet to pass its first check.
+    /// The engine is not paused, and has yet to pass its first check.
     pub(super) is_starting: bool,
-    /// It has weights of the pin, and is not paused.
+    /// The engine has weights of the pin, and is not paused.
     pub(super) is_whole: bool,
-    /// It has the wanted version, and not from its start.
+    /// The engine has the wanted version, and got it from a reload rather than at its start.
     pub(super) has_wanted: bool,
     pub(super) now: Instant,
 }
@@ -42,7 +43,8 @@ pub(super) struct Facts<'a> {
 #[derive(Default)]
 pub(super) struct Turn {
     min_healthy: Duration,
-    /// Each failed check restarts the wait for `min_healthy`, but a busy engine must not keep its turn for ever.
+    /// The longest trial. Each failed check restarts the wait for `min_healthy`, but a busy engine must not keep its
+    /// turn forever.
     max_trial: Duration,
     stage: Stage,
     /// The latest ticket, until its load begins.
@@ -51,7 +53,7 @@ pub(super) struct Turn {
     wanted: Option<ModelRef>,
     /// The version that this process has given the engine since the engine's start.
     given: Option<ModelRef>,
-    /// These two are about the wanted version.
+    /// Whether loading the wanted version has failed. `has_died` is whether the engine died with that version.
     has_failed_load: bool,
     has_died: bool,
 }
@@ -69,7 +71,7 @@ impl Turn {
         self.wanted.as_ref()
     }
 
-    /// The node links another version. A trial goes on.
+    /// Records that the node links another version. A running trial continues.
     pub(super) fn want(&mut self, version: Option<ModelRef>) {
         (self.wanted, self.has_failed_load, self.has_died) = (version, false, false);
         self.withdraw();
@@ -79,7 +81,7 @@ impl Turn {
         self.stage = Stage::Inherited(ticket);
     }
 
-    /// Returns the ticket with which the engine waits.
+    /// Requests a turn, and returns the ticket with which the engine waits for it.
     pub(super) fn ask(&mut self, new_ticket: impl FnOnce() -> u64) -> u64 {
         let ticket = match self.stage {
             Stage::Asking(ticket) => ticket,
@@ -89,14 +91,14 @@ impl Turn {
         ticket
     }
 
-    /// Stops asking.
+    /// Withdraws the request for a turn, if there is one.
     pub(super) fn withdraw(&mut self) {
         if let Stage::Asking(_) = self.stage {
             self.stage = Stage::None;
         }
     }
 
-    /// Returns whether the load has a turn.
+    /// Records that a load begins. Returns whether it runs in a turn.
     pub(super) fn begin_load(&mut self) -> bool {
         let Stage::Asking(ticket) = self.stage else {
             return false;
@@ -105,7 +107,7 @@ impl Turn {
         true
     }
 
-    /// The load of the wanted version has ended.
+    /// Records that the load of the wanted version has ended.
     pub(super) fn end_load(&mut self, has_succeeded: bool, now: Instant) {
         self.has_failed_load = !has_succeeded;
         self.stage = match self.stage {
@@ -118,7 +120,7 @@ impl Turn {
         }
     }
 
-    /// The last load has failed because of the engine's setup, and the engine is being restarted.
+    /// Forgets the last load's failure, which was due to the engine's setup, because the engine is being restarted.
     pub(super) fn forget_failed_load(&mut self) {
         self.has_failed_load = false;
     }
@@ -131,7 +133,7 @@ impl Turn {
         matches!(self.stage, Stage::Trial(..))
     }
 
-    /// The engine has lost the weights that this process gave it.
+    /// Records that the engine has lost the weights that this process gave it.
     pub(super) fn note_restart(&mut self) {
         self.blame_version();
         if self.given.take().is_some() && self.is_on_trial() {
@@ -143,7 +145,7 @@ impl Turn {
         self.has_died |= self.given.is_some() && self.given == self.wanted;
     }
 
-    /// Gives the verdict if it is due.
+    /// Ends the turn if the engine has passed or failed its trial.
     pub(super) fn judge(&mut self, facts: &Facts<'_>) {
         let (health, is_granted) = (facts.health, |ticket| facts.granted.contains(&ticket));
         if let Stage::Inherited(ticket) = self.stage {
@@ -163,7 +165,7 @@ impl Turn {
         let Stage::Trial(ticket, since) = self.stage else {
             return;
         };
-        // The next version may be the repair, so a failing engine does not wait for the verdict on the last.
+        // The next version may be the fix, so a failing engine does not wait for the verdict on the previous one.
         let is_obsolete = !facts.has_wanted && health.failure().is_some();
         let min_healthy = match facts.is_good_version && facts.has_wanted {
             true => Duration::ZERO,
@@ -185,7 +187,8 @@ impl Turn {
     }
 }
 
-/// How things stood when `follow` was told to stop. That decides the verdict, because a scale-down stops the engine a moment later.
+/// The engine's state when `follow` was told to stop. That state decides the verdict, because a scale-down stops the
+/// engine itself a moment later.
 pub(super) struct Stop {
     pub(super) report: EngineReport,
     pub(super) was_loading: bool,
@@ -193,7 +196,7 @@ pub(super) struct Stop {
 }
 
 impl Stop {
-    /// Turns the latest report into the last. A running turn is abandoned, unless the engine was already failing.
+    /// Turns the latest report into the final one. A running turn is abandoned, unless the engine was already failing.
     pub(super) fn conclude(&self, latest: &mut EngineReport) {
         let before = &self.report;
         let running = before.ticket.filter(|_| before.ticket != before.unused_ticket);
@@ -335,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stop_abandons_the_turn_unless_the_engine_was_already_failing() {
+    fn stopping_follow_abandons_the_turn_unless_the_engine_was_already_failing() {
         for (events, expected) in [
             ("wait stop", "abandoned"),
             ("loaded pass stop", "abandoned"),

@@ -23,7 +23,7 @@ pub(super) struct Store {
 #[derive(Clone, Debug)]
 pub(super) struct Version {
     pub(super) model: ModelRef,
-    /// Its own directory, which never gets other content.
+    /// The version's own directory, whose content never changes.
     pub(super) path: PathBuf,
     _lock: Option<Arc<File>>,
 }
@@ -31,14 +31,14 @@ pub(super) struct Version {
 /// What an engine has loaded.
 #[derive(Debug, PartialEq)]
 pub(super) enum Identity<'a> {
-    /// No such adapter.
+    /// The engine does not have the adapter.
     Nothing,
     Version(&'a Entry),
-    /// One of these directories. There are none if this process cannot see the files.
+    /// The engine has loaded one of these directories. The list is empty if this process cannot see the files.
     OneOf(Vec<PathBuf>),
 }
 
-/// What an engine is told to call the version.
+/// Returns the label that an engine is given for the version.
 pub(super) fn label(model: &ModelRef) -> String {
     format!("{}@{}", model.model_id, model.revision)
 }
@@ -75,7 +75,7 @@ impl Store {
             .find(|entry| entry.model == *model && entry.intact)
     }
 
-    /// Takes a shared lock on the directory, which also works on a read-only mount.
+    /// Protects a version from eviction with a shared lock on its directory, which also works on a read-only mount.
     pub(super) async fn hold(&self, entry: &Entry) -> Version {
         let path = self.root.join(&entry.path);
         let (root, version) = (self.root.clone(), entry.path.clone());
@@ -93,11 +93,12 @@ impl Store {
         }
     }
 
-    /// `steady` is a version that the pin has had ever since the engine was down.
+    /// Determines which version the engine has loaded. `steady` is the pin's version, if that has not changed since the
+    /// engine was down.
     pub(super) fn identify(&self, seen: &Observation, steady: Option<&ModelRef>) -> Identity<'_> {
         let versions = || self.catalog.versions.iter();
         let directories = |entries: &mut dyn Iterator<Item = &Entry>| {
-            // A pull leaves a commit as several subsets, which the engine has read together.
+            // Pull-through stores a commit as several subsets, which the engine has read as one directory.
             let loadable = entries.filter(|entry| !entry.lacks_weights);
             let paths =
                 loadable.map(|entry| self.root.join(entry.commit_path.as_ref().unwrap_or(&entry.path)));
@@ -134,7 +135,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn only_a_label_or_a_directory_of_its_own_proves_a_version() {
+    fn loaded_version_is_identified_only_by_its_label_or_its_own_directory() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().canonicalize().unwrap();
         let versions = ["v1", "v2"].map(|revision| {
@@ -171,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pulled_model_is_its_joined_commit_and_never_a_subset_without_weights() {
+    fn pulled_model_is_identified_as_its_whole_commit_not_a_subset_without_weights() {
         let versions = [
             ("config", true, None),
             ("shard-1", false, Some("commit")),

@@ -92,7 +92,7 @@ fn parse_status(text: &str) -> Result<JobStatus, String> {
         .map_err(|_| "use planned, seeding, replicating, completed, failed or canceled".into())
 }
 
-/// A date or a time without an offset is in this machine's time zone.
+/// Parses `--since`. A date or a time without an offset is in this machine's time zone.
 fn parse_since(text: &str) -> Result<jiff::Timestamp, String> {
     let ago = || {
         let duration = mooncake_runtime::units::duration(text).ok()?;

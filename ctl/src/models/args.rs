@@ -133,7 +133,8 @@ pub(crate) struct PruneArgs {
     pub dry_run: bool,
 }
 
-/// Refuses what people write for days or months, which as seconds or minutes would prune nearly everything.
+/// Parses a period. Refuses `14` and `6M`, which people mean as days and months. As seconds or minutes they would prune
+/// nearly everything.
 fn period(text: &str) -> Result<Duration, String> {
     match text.contains('M') || text.trim().parse::<f64>().is_ok_and(|number| number != 0.0) {
         true => Err("give a unit in lower case, such as 14d, 12h or 30m for minutes".into()),

@@ -21,7 +21,7 @@ pub(crate) fn plain_name(text: &str) -> String {
         return text.into();
     };
     let (name, query) = source.split_once('?').unwrap_or((source, ""));
-    // Only `%` is special before the query.
+    // Percent-decode the name. Escape `+` and `&` first, because they are special only in a query.
     let field = format!("={}", name.replace('+', "%2B").replace('&', "%26"));
     let name = String::from_iter(form_urlencoded::parse(field.as_bytes()).map(|(_, name)| name));
     let (mut provider, mut format) = (None, None);
@@ -54,7 +54,8 @@ async fn named_pin(api: &Api, text: &str) -> Result<Option<PinDetails>, Failure>
     }
 }
 
-/// Advisory: if `source` is `pin://NAME` and that pin has an update, says how to name the update instead.
+/// If `source` is `pin://NAME` and that pin has a pending update, prints how to name the update instead. Errors are
+/// ignored.
 pub(crate) async fn note_pending_source(api: &Api, source: &str) {
     if source.starts_with(PIN_SCHEME)
         && let Ok(Some(details)) = named_pin(api, source).await
@@ -89,7 +90,7 @@ pub(crate) async fn find_id(api: &Api, text: &str) -> Result<Option<String>, Fai
     })
 }
 
-/// The branches and tags of the model in any form of its name.
+/// Returns the branches and tags of the model that `text` names, in any form of its name.
 pub(super) async fn refs_of(api: &Api, text: &str) -> Result<RefList, Failure> {
     for reading in Reading::all(text) {
         let list = api.refs(Some(reading.id)).await?;
@@ -116,7 +117,8 @@ pub(crate) async fn staged_source(api: &Api, text: &str) -> Result<Option<String
     }
 }
 
-/// What `--base` names. A base may have been evicted, which must not fail a command that worked the day before.
+/// Resolves `--base`. A missing base is not an error: it may have been evicted, which must not fail a command that
+/// worked the day before.
 pub(crate) async fn find_base(api: &Api, text: Option<&str>) -> Result<Option<ModelRef>, Failure> {
     let Some(text) = text else { return Ok(None) };
     let mut versions = api.find_bases(&plain_name(text)).await?;
@@ -138,7 +140,7 @@ pub(crate) async fn find_base(api: &Api, text: Option<&str>) -> Result<Option<Mo
     Ok(versions.pop())
 }
 
-/// What a command does with a version. A pin's version changes, so a pin never names one to delete.
+/// What a command does with a version. A deletion does not accept a pin's name, because a pin's version changes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     Read,
@@ -194,7 +196,8 @@ pub(crate) fn source_of(model: &ModelRef) -> String {
     format!("{MODEL_SCHEME}{id}@{revision}?format={format}&provider={provider}")
 }
 
-/// Whether `text` has the version's revision, in full or as it is printed. Unlike a branch, that cannot move.
+/// Whether `text` names the version's revision, in full or abbreviated as it is printed. Unlike a branch, a revision
+/// cannot move.
 pub(super) fn has_revision(text: &str, model: &ModelRef) -> bool {
     let (text, printed) = (plain_name(text), label(model, None));
     let mut revisions = Reading::all(&text)

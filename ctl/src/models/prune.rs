@@ -1,4 +1,4 @@
-//! `models prune`. The masters decide what goes.
+//! `models prune`. The masters decide which versions are deleted.
 
 use super::{args::PruneArgs, await_removal, confirm, name::plain_name};
 use crate::{
@@ -30,7 +30,7 @@ pub(super) async fn run(api: &Api, args: &PruneArgs, format: Format) -> Result<(
             confirm(&describe(&report))?;
             request.only = Some(report.deleted.iter().map(|one| one.model_ref.clone()).collect());
         }
-        // The masters decide again, because the question may have been open for long.
+        // The masters decide again, because the confirmation prompt may have been open for a long time.
         request.dry_run = false;
         report = with_earlier_deletions(api.prune_models(&request).await?, report);
     }
@@ -49,7 +49,8 @@ pub(super) async fn run(api: &Api, args: &PruneArgs, format: Format) -> Result<(
     }
 }
 
-/// A request that was resent after a failover no longer sees what its first attempt has deleted.
+/// Adds the planned deletions that are missing from `report`. A request that was resent after a failover does not see
+/// what its first attempt has deleted.
 fn with_earlier_deletions(mut report: ModelsPruned, plan: ModelsPruned) -> ModelsPruned {
     let deleted = report.deleted.iter().map(|one| one.model_ref.clone());
     let seen = BTreeSet::from_iter(deleted.chain(report.kept.iter().map(|one| one.model_ref.clone())));

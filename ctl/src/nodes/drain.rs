@@ -1,4 +1,4 @@
-//! `nodes drain`.
+//! The `nodes drain` command.
 
 use super::{POLL_INTERVAL, Selection, print_each};
 use crate::{
@@ -17,7 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// With `wait`, waits at most that long for the drain to end.
+/// Drains the selected nodes. With `wait`, it waits at most that long for the drain to end.
 pub(super) async fn run(
     api: &Api,
     selection: &Selection,
@@ -93,7 +93,8 @@ fn is_working(status: &DrainProgress) -> bool {
             .is_some_and(|blocked| blocked.len() < status.only_copies.len())
 }
 
-/// A drain does not wait for a replacement that does not exist, because then no pool could shrink. This is advisory.
+/// Warns of pins that the drain leaves with too few nodes. A drain does not wait for a replacement that does not exist,
+/// because then no pool could shrink.
 async fn warn_of_short_pins(api: &Api, drained: &[&NodeId]) {
     let (Ok(PinList { pins }), Ok(NodeList { mut nodes })) = (api.pins().await, api.nodes().await) else {
         return;

@@ -68,7 +68,8 @@ pub(crate) async fn run(api: &Api, command: &Command, format: Format) -> Result<
 
 async fn label(api: &Api, args: &LabelArgs, format: Format) -> Result<(), Failure> {
     let (mut nodes, mut request) = (args.words.clone(), LabelNode::default());
-    // No node's name has these, and nodes come first.
+    // The node names come first. The label changes start at the first word that has `=` or ends in `-`, as no node's
+    // name does.
     let first_change = nodes
         .names
         .iter()
@@ -85,7 +86,7 @@ async fn label(api: &Api, args: &LabelArgs, format: Format) -> Result<(), Failur
         false => Ok(api.label_node(node, &request).await?),
     };
     let all = for_each(api, &nodes, send).await.map_err(|error| match error {
-        // A label without a value was taken for a host.
+        // The user may have written a label without a value, which was then read as a node's name.
         Failure::Usage(why) if request.assigned.is_empty() && !nodes.is_single() => {
             Failure::Usage(format!("{why}. For a label, expected KEY=VALUE or KEY-"))
         }

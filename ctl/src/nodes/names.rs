@@ -24,17 +24,18 @@ pub(crate) struct Selection {
 }
 
 impl Selection {
-    /// Whether it has one name and no selector. The command's JSON is then one object instead of a list.
+    /// Whether the selection has one name and no selector. The command's JSON is then one object instead of a list.
     pub(crate) fn is_single(&self) -> bool {
         self.selector.is_empty() && self.split_names().len() == 1
     }
 
-    /// One argument can hold several names.
+    /// Returns the individual node names. One argument can hold several.
     pub(super) fn split_names(&self) -> Vec<String> {
         Vec::from_iter(self.names.iter().flat_map(|text| split(text)).map(String::from))
     }
 
-    /// Never empty. A typo in any name fails before the command has changed anything.
+    /// Returns the selected nodes, of which there is at least one. A typo in any name fails here, before the command
+    /// changes anything.
     pub(crate) async fn resolve(&self, api: &Api) -> Result<Vec<NodeId>, Failure> {
         let names = self.split_names();
         match (&names[..], &self.selector[..]) {
@@ -42,7 +43,7 @@ impl Selection {
                 "no nodes. Name some, or pass --selector KEY=VALUE",
             )),
             ([_, ..], [_, ..]) => Err(Failure::usage("pass either nodes or --selector, but not both")),
-            // The masters say if they do not know it.
+            // A single full id needs no lookup. The masters report an error if they do not know it.
             ([only], _) if !NodeId::is_host(only) => Ok(vec![NodeId::parse(only).map_err(Failure::usage)?]),
             _ => find(
                 &api.nodes().await?.nodes,
@@ -105,7 +106,7 @@ fn named(known: &[NodeEntry], name: &str) -> Result<NodeId, Failure> {
     found.map_err(|why| Failure::usage(format!("{why}. See `mooncakectl nodes`")))
 }
 
-/// Gives each of these that is only a host the port of its node.
+/// Replaces each bare host name in `nodes` with the full id of the node on that host.
 pub(crate) async fn complete(cli: &Globals, mut nodes: Vec<&mut NodeId>) -> Result<(), Failure> {
     nodes.retain(|node| NodeId::is_host(node.as_str()));
     if !nodes.is_empty() {

@@ -1,4 +1,4 @@
-//! `nodes remove`.
+//! The `nodes remove` command.
 
 use super::{POLL_INTERVAL, args::RemoveArgs, print_each, selector_labels};
 use crate::{
@@ -17,7 +17,7 @@ use mooncake_proto::{
 };
 use std::time::{Duration, Instant};
 
-/// Among several nodes, one that cannot be removed does not hold up the others.
+/// Removes the selected nodes. One that cannot be removed does not hold up the others.
 pub(super) async fn run(api: &Api, args: &RemoveArgs, format: Format) -> Result<(), Failure> {
     let (now, known) = (Timestamp::now(), api.nodes().await?.nodes);
     let deadline = Instant::now() + api.max_wait.unwrap_or(args.wait_timeout);
@@ -79,7 +79,7 @@ pub(super) async fn run(api: &Api, args: &RemoveArgs, format: Format) -> Result<
         false => print_each(format, &args.nodes, &done, removed),
     }
     match refused.is_empty() {
-        // A node that has confirmed the last revocation has the earlier ones too.
+        // Checking the last revocation suffices, because a node that has confirmed it has the earlier ones too.
         true => last_revocation.as_ref().map_or(Ok(()), certs::check_enforced),
         false => Err(Failure::Usage(format!("not removed: {}", names(refused)))),
     }
@@ -91,19 +91,20 @@ fn is_down_for(node: &NodeEntry, time: Duration, now: Timestamp) -> bool {
     node.status == NodeStatus::Down && elapsed.is_ok_and(|elapsed| elapsed >= time)
 }
 
-/// The steps for one node.
+/// The removal of one node.
 struct Removal<'a> {
     api: &'a Api,
     node: &'a NodeId,
-    /// As of the start of the command. `None` if the node was not registered.
+    /// The node's status when the command started, or `None` if it was not registered.
     status: Option<NodeStatus>,
     force: bool,
     deadline: Instant,
 }
 
 impl Removal<'_> {
-    /// Revokes every key that the node has had to itself, because its disk may hold earlier ones too. Its copies then count as
-    /// lost, so the checks of last copies come first. Returns the outcome for the last key, with all lost models.
+    /// Revokes every key that only this node has used, because its disk may hold earlier keys too. The node's copies
+    /// then count as lost, so last copies are checked first. Returns the outcome for the last key, with all lost
+    /// models.
     async fn revoke(&self, keys: &KeyList) -> Result<KeyChanged, Failure> {
         let node = self.node;
         let refuse = |cause: String, remedy: &str| {
@@ -135,7 +136,7 @@ impl Removal<'_> {
         for key in &own {
             previews.push(self.api.revoke_key(&request(key, true)).await?);
         }
-        // The latest key of a stopped node is not among its own if it is shared.
+        // If a stopped node's latest key is shared, that key is not in `own`, so no preview names the node.
         let has_other_key = self.status.is_some() && !previews.iter().any(|it| it.nodes.contains(node));
         if has_other_key || previews.iter().any(|it| it.shared) {
             let remedy = "Remove it without --revoke, give the other nodes a new key, and then revoke the old one with \
@@ -148,7 +149,7 @@ impl Removal<'_> {
                 "Drain it first or pass --force. `mooncakectl certs revoke` locks it out without removing it";
             return Err(refuse(format!("has the only copy of {}", names(lost)), remedy));
         }
-        // For a stopped node, the masters also have the other copies checked.
+        // For a stopped node, a dry run of the removal also makes the masters check the other copies of its models.
         if !self.force && self.status == Some(NodeStatus::Down) {
             self.remove(true).await?;
         }
@@ -166,7 +167,7 @@ impl Removal<'_> {
         let (node, mut noted) = (self.node, false);
         loop {
             match self.api.remove_node(node, self.force, dry_run).await {
-                // An attempt whose response was lost has removed it.
+                // An attempt whose response was lost has already removed the node.
                 Err(e) if self.status.is_some() && e.is(ProblemCode::NodeNotFound) => {
                     return Ok(DrainProgress {
                         node_id: node.clone(),

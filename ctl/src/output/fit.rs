@@ -3,7 +3,8 @@
 use super::{bytes, line, names, version};
 use mooncake_proto::api::Fit;
 
-/// Empty if there are no nodes, or if the masters run an earlier release.
+/// Describes whether the model fits on the nodes. The text is empty if there are no nodes, or if the masters run an
+/// earlier release.
 pub(crate) fn fit_lines(fit: Option<&Fit>) -> String {
     let Some(fit) = fit.filter(|fit| fit.nodes > 0) else {
         return String::new();

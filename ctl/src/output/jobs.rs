@@ -12,7 +12,8 @@ use mooncake_proto::{
 };
 use std::collections::BTreeMap;
 
-/// What a narrow table cuts from a UUID. The rest still has its time and twelve random bits, and commands accept it.
+/// The number of characters that a narrow table cuts from the end of a UUID. The remaining prefix has the timestamp and
+/// twelve random bits, and commands accept it.
 const UUID_TAIL: usize = 18;
 
 fn job_cell(status: JobStatus) -> Cell {
@@ -120,7 +121,7 @@ fn describe_cost(cost: &JobCost) -> String {
     )
 }
 
-/// A line with the sum of what the listed jobs that have ended cost, if there are any.
+/// Returns a line with the total cost of the listed jobs that have ended, if there are any.
 pub(crate) fn total_cost(jobs: &[JobEntry]) -> String {
     let costs = Vec::from_iter(jobs.iter().filter_map(|job| job.cost.as_ref()));
     let Some(&slowest) = costs.iter().max_by_key(|cost| cost.slowest_node_ms) else {
@@ -137,12 +138,12 @@ pub(crate) fn total_cost(jobs: &[JobEntry]) -> String {
     format!("\n{}", line("total", describe_cost(&total)))
 }
 
-/// A job that was just created.
+/// Renders a job that was just created.
 pub(crate) fn job(job: &JobDetails) -> String {
     job_details(job, true)
 }
 
-/// The bytes on the wire, if compression has saved any.
+/// Describes the bytes on the wire, if compression has saved any.
 pub(crate) fn wire(transfer: &Transfer) -> Option<String> {
     let (wire_bytes, content_bytes) = (transfer.wire_bytes, transfer.content_bytes);
     let share = 100.0 * wire_bytes as f64 / content_bytes as f64;

@@ -8,7 +8,7 @@ use mooncake_proto::api::{
     DeletionList, DrainProgress, JobPreview, ManifestSpec, ModelDeleted, ModelDetails, ModelView, RefList,
 };
 
-/// `distribute --dry-run`.
+/// Renders the output of `distribute --dry-run`.
 pub(crate) fn preview(preview: &JobPreview) -> String {
     let mut files = table(&["FILE", "SIZE"]);
     for (path, size) in &preview.files {
@@ -30,7 +30,7 @@ pub(crate) fn preview(preview: &JobPreview) -> String {
     .concat()
 }
 
-/// `models get`.
+/// Renders the output of `models get`.
 pub(crate) fn model_details(details: &ModelDetails) -> String {
     if details.copies.is_empty() {
         return described_model(&details.model, description(details));
@@ -48,7 +48,7 @@ pub(crate) fn model_details(details: &ModelDetails) -> String {
     )
 }
 
-/// The files in `models get`. The version has `total` of them.
+/// Renders the file table of `models get`. The version has `total` files.
 pub(crate) fn manifest_files(manifest: &ManifestSpec, total: u64) -> String {
     let mut rows = table(&["FILE", "SIZE", "CHUNKS", "CHECKSUM"]).spare(&["CHUNKS", "CHECKSUM"]);
     let files = manifest.files.as_deref().unwrap_or_default();
@@ -135,7 +135,7 @@ fn described_model(model: &ModelView, description: String) -> String {
     .concat()
 }
 
-/// `models delete`.
+/// Renders the output of `models delete`.
 pub(crate) fn deleted(deleted: &ModelDeleted) -> String {
     format!(
         "{} {}, {} per copy, from: {}{}",
@@ -155,7 +155,7 @@ pub(crate) fn deleted(deleted: &ModelDeleted) -> String {
     )
 }
 
-/// `models deletions`.
+/// Renders the output of `models deletions`.
 pub(crate) fn deletions(list: &DeletionList) -> String {
     if list.deletions.is_empty() {
         return "no pending deletions".into();
@@ -172,7 +172,7 @@ pub(crate) fn deletions(list: &DeletionList) -> String {
     render(t)
 }
 
-/// `nodes drain` and `nodes undrain`.
+/// Renders the output of `nodes drain` and `nodes undrain`.
 pub(crate) fn drain(status: &DrainProgress) -> String {
     let node = names([&status.node_id]);
     if !status.draining {
@@ -188,7 +188,7 @@ pub(crate) fn drain(status: &DrainProgress) -> String {
     }
 }
 
-/// `models refs`.
+/// Renders the output of `models refs`.
 pub(crate) fn refs(list: &RefList) -> String {
     let (mut rows, mut former) = (
         table(&["MODEL", "NAME", "COMMIT", "VERSIONS"]).spare(&["VERSIONS"]),

@@ -9,7 +9,7 @@ const LINE_EVERY_PERCENT: u64 = 10;
 /// Below this many bytes per second, a transfer is starting or stalled, and its rate predicts nothing.
 const MIN_RATE: u64 = 1024;
 
-/// Such as `12.0 MiB of 32.0 MiB (37%), 2.0 MiB/s, 10s left`.
+/// Describes progress, such as `12.0 MiB of 32.0 MiB (37%), 2.0 MiB/s, 10s left`.
 pub(crate) fn describe(progress: &Progress) -> String {
     let (staged, total) = (progress.bytes_staged, progress.bytes_total);
     let amount = format!(
@@ -24,9 +24,9 @@ pub(crate) fn describe(progress: &Progress) -> String {
     }
 }
 
-/// A bar on a terminal, which is cleared on drop, and lines elsewhere.
+/// Shows progress as a bar on a terminal, which is cleared on drop, and otherwise as lines.
 pub(crate) struct Meter {
-    /// Starts each line.
+    /// The prefix of each line.
     subject: String,
     bar: Option<ProgressBar>,
     printed_percent: u64,
@@ -43,7 +43,7 @@ impl Meter {
         }
     }
 
-    /// `suffix` follows the amounts.
+    /// Shows the progress, with `suffix` after the byte counts.
     pub(crate) fn show(&mut self, progress: &Progress, suffix: &str) {
         let done = percent(progress.bytes_staged, progress.bytes_total);
         let text = describe(progress) + suffix;

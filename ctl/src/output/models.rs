@@ -1,4 +1,4 @@
-//! `models`.
+//! The output of `models`.
 
 use super::{
     bytes, names, shown,
@@ -78,7 +78,7 @@ pub(crate) fn model_list(list: &ModelList) -> String {
     render(rows)
 }
 
-/// Whether only their format tells two versions apart.
+/// Whether two of the versions have the same label, so that only their format tells them apart.
 fn has_namesakes(models: &[ModelView]) -> bool {
     BTreeSet::from_iter(models.iter().map(|model| &model.label)).len() < models.len()
 }
@@ -91,7 +91,8 @@ pub(super) fn last_use(is_in_use: bool, at: Option<&str>) -> String {
     }
 }
 
-/// Without `-o wide` it names no nodes or jobs, and leaves out the branch or tag of a version that a pin keeps.
+/// Describes what keeps the version. Without `-o wide`, it names no nodes or jobs, and omits the branch or tag of a
+/// version that a pin keeps.
 pub(super) fn kept_by(model: &ModelView) -> String {
     // Masters of 0.7.0 send neither a label nor the usage.
     if model.label.is_empty() {

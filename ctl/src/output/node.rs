@@ -1,4 +1,4 @@
-//! `nodes` and `nodes get`.
+//! The output of `nodes` and `nodes get`.
 
 use super::{
     bytes,
@@ -17,7 +17,7 @@ use mooncake_proto::{
 };
 use std::collections::BTreeMap;
 
-/// `nodes`.
+/// Renders the output of `nodes`.
 pub(crate) fn node_list(list: &NodeList) -> String {
     let mut t = table(&[
         "NODE",
@@ -60,10 +60,11 @@ pub(crate) fn node_list(list: &NodeList) -> String {
     render(t) + &transport_problems(list)
 }
 
-/// Nodes that are named one by one where several have the same problem.
+/// The most nodes that are named where several have the same problem.
 const MAX_NAMED: usize = 3;
 
-/// What is the matter with nodes' RDMA, below the table: each once, for a fleet often has it everywhere.
+/// Lists the nodes' RDMA problems, for display below the table. Each appears once, because a whole fleet often has the
+/// same one.
 fn transport_problems(list: &NodeList) -> String {
     let mut whose = BTreeMap::<(bool, &str), Vec<&str>>::new();
     for node in &list.nodes {
@@ -91,9 +92,9 @@ fn transport_problems(list: &NodeList) -> String {
 pub(crate) struct NodeDetails {
     #[serde(flatten)]
     pub node: NodeEntry,
-    /// Those with a placement on the node.
+    /// The models that have a placement on the node.
     pub models: Vec<ModelView>,
-    /// Unfinished.
+    /// The node's unfinished jobs.
     pub jobs: Vec<JobEntry>,
 }
 
@@ -168,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_keeps_nodes_from_rdma_is_said_once() {
+    fn rdma_problem_shared_by_several_nodes_is_printed_once() {
         let node = |n: usize, problem: Option<&str>| {
             serde_json::json!({
                 "node_id": format!("n{n}:25001"), "status": "up", "data_address": "", "http_address": "",

@@ -7,7 +7,7 @@ use std::fmt::Display;
 const GAP: u16 = 2;
 /// The width that a table aims at where there is no terminal.
 const USUAL_WIDTH: usize = 100;
-/// These hold sentences, for which no other column gives way.
+/// The columns that hold sentences. No other column is dropped to make space for them.
 const FREE_TEXT: [&str; 2] = ["ERROR", "WAITING"];
 
 /// A cell with escaped content.
@@ -33,7 +33,7 @@ pub(crate) fn table(header: &'static [&'static str]) -> Table {
     }
 }
 
-/// Piped output always has one line per row.
+/// Renders the table to fit the terminal. Piped output always has one line per row.
 pub(crate) fn render(table: Table) -> String {
     table.fit(terminal_width().unwrap_or(usize::MAX))
 }
@@ -56,12 +56,12 @@ impl Table {
         Self { wide, ..self }
     }
 
-    /// Without `-o wide`, leaves these columns out in this order, as far as the table would be too wide.
+    /// Marks these columns as expendable. Without `-o wide`, they are dropped in this order until the table fits.
     pub(crate) fn spare(self, spare: &'static [&'static str]) -> Self {
         Self { spare, ..self }
     }
 
-    /// Whether it is too wide even without its spare columns.
+    /// Whether the table is too wide even without its spare columns.
     pub(crate) fn overflows(&self) -> bool {
         self.choose_columns().1
     }
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_columns_go_before_any_value_moves() {
+    fn empty_columns_are_dropped_before_any_value_moves_below_its_row() {
         let mut pins = table(&["NAME", "CURRENT", "PENDING", "JOBS"]);
         pins.add_row(["chat", "org/name@v3 (82748cf)", "-", "-"].map(cell).into());
         let rows = |width| {

@@ -6,10 +6,10 @@ use mooncake_proto::{
 };
 use std::collections::{BTreeMap, HashSet};
 
-/// Lines for one reason, and nodes named in one line.
+/// The most lines that are shown for one reason, and the most nodes that one line names.
 const SHOWN: usize = 3;
 
-/// The reason, without the node that it applies to.
+/// Describes why a placement waits, without naming its node.
 pub(crate) fn cause(wait: &Wait) -> String {
     match &wait.behind_job {
         Some(job) => format!("{}; behind job {job}", wait.detail),
@@ -17,17 +17,17 @@ pub(crate) fn cause(wait: &Wait) -> String {
     }
 }
 
-/// The node and its reason.
+/// Describes why a placement waits, after the id of its node.
 pub(crate) fn describe(wait: &Wait) -> String {
     format!("{}: {}", wait.node_id, cause(wait))
 }
 
-/// Unescaped lines, the most important first. Nodes with the same reason share one.
+/// Describes the waits in unescaped lines, the most important first. Nodes with the same reason share a line.
 pub(crate) fn lines(waits: &[Wait]) -> Vec<String> {
     groups(waits).into_iter().map(|(_, line)| line).collect()
 }
 
-/// Each line with one of its waits, or `None` for a line that only counts the rest.
+/// Returns each line with one of the waits that it describes, or with `None` if the line only counts omitted ones.
 fn groups(waits: &[Wait]) -> Vec<(Option<&Wait>, String)> {
     let mut reasons = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
     for wait in waits {
@@ -70,8 +70,8 @@ fn groups(waits: &[Wait]) -> Vec<(Option<&Wait>, String)> {
 pub(crate) struct Reported(HashSet<(String, Option<NodeId>)>);
 
 impl Reported {
-    /// The lines whose reasons are new. Counters in a text, and the peer that supplies a healthy transfer, change too
-    /// often to count as new.
+    /// Returns the lines whose reasons have not been printed yet. Counters in a text, and the peer that supplies a
+    /// healthy transfer, change too often to count as new.
     pub(crate) fn news(&mut self, waits: &[Wait]) -> Vec<String> {
         let mut lines = Vec::new();
         for (wait, line) in groups(waits) {
@@ -94,7 +94,7 @@ pub(crate) fn without_digits(text: &str) -> String {
     text.replace(|c: char| c.is_ascii_digit(), "")
 }
 
-/// Such as `3m 20s left`, if bytes are arriving.
+/// Estimates the remaining time, such as `3m 20s left`, if bytes are arriving.
 pub(crate) fn time_left(progress: &Progress) -> Option<String> {
     let bytes = progress.bytes_total.saturating_sub(progress.bytes_staged);
     (bytes > 0 && progress.bytes_per_second > 0)

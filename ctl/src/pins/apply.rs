@@ -34,16 +34,16 @@ use std::{
 /// What a dry run would have changed so far. The masters do not remember it.
 #[derive(Default)]
 struct Planned {
-    /// For each version its pin, size and, if it is known here, its manifest.
+    /// Each version's pin, its size in bytes and, if that is known here, the digest of its manifest.
     versions: BTreeMap<ModelRef, (String, u64, Option<Digest>)>,
-    /// The pins that the caller can see, and those that it would have created.
+    /// The number of pins that the caller can see, plus those that the dry run would have created.
     pins: usize,
     /// The nodes that would get a new copy of each version.
     copies: BTreeMap<ModelRef, BTreeSet<NodeId>>,
 }
 
 impl Planned {
-    /// The size of the new copies by node, without those of `except`.
+    /// Returns the bytes of the new copies on each node, not counting the version `except`.
     fn bytes(&self, except: Option<&ModelRef>) -> BTreeMap<String, u64> {
         let mut bytes = BTreeMap::new();
         for (model, nodes) in self.copies.iter().filter(|(model, _)| Some(*model) != except) {
@@ -55,7 +55,8 @@ impl Planned {
     }
 }
 
-/// A pin whose source or settings are refused does not hold up the others, but nothing is pruned then.
+/// Applies the file. A pin whose source or settings are refused does not hold up the others, but nothing is pruned
+/// then.
 pub(crate) async fn run(
     api: &Api,
     path: &Path,
@@ -124,7 +125,7 @@ async fn apply(
     let rehearsal = change.dry_run.then(|| request.pin.clone());
     let spec = request.pin.manifest.as_ref().filter(|_| change.dry_run);
     let digest = spec.and_then(|spec| manifest::check(spec).ok());
-    // A request has these only if they change.
+    // The request has these fields only if their values change.
     let pin = &request.pin;
     let options = json!({"keep_last_copy": pin.keep_last_copy, "max_reloading": pin.max_reloading, "min_ready": pin.min_ready});
     let (mut applied, did) = send(api, request, change).await?;
@@ -177,7 +178,8 @@ async fn apply(
         }
         planned.pins += usize::from(is_new);
         if !is_new_version {
-            // The first response has counted the version twice on the nodes of the earlier pin.
+            // Ask again, because the first response has counted the version twice on the nodes that an earlier pin of
+            // the file gives it to.
             (request.dry_run, request.planned_bytes) = (true, planned.bytes(Some(model)));
             applied.fit = api.apply_pin(&request).await?.fit;
         }
@@ -197,8 +199,8 @@ async fn apply(
     Ok((applied, did))
 }
 
-/// The entry's request without its settings, the pin as it is now, and whether a restored pin must be confirmed afterwards.
-/// If the pin keeps its version, no source is read, and only the entry names that version.
+/// Returns the entry's request without its settings, the pin as it is now, and whether a restored pin must be confirmed
+/// afterwards. If the pin keeps its version, no source is read, and the request names no version.
 async fn entry_request(
     api: &Api,
     entry: &Entry,
@@ -225,11 +227,12 @@ async fn entry_request(
         let (mut request, pin) =
             request_for(api, (bare, Vec::new()), Some(details), None, args, None).await?;
         (request.pin.base, request.pin.step) = (None, None);
-        // As with a source, a file without `hold` promotes the update.
+        // As in a request with a source, an entry without `hold` promotes a held update.
         request.pin.hold = (is_held || args.hold).then_some(args.hold);
         return Ok((request, pin, confirms));
     }
-    // An export without a stored request has the revision as its lock. One that the user has chosen fits any files.
+    // A pin that was exported without a stored request has its revision as the lock. A revision that the user chose
+    // proves nothing about the files.
     let is_derived = |lock: &str| is_commit(lock) || is_fingerprint(lock);
     if let Some(lock) = value.filter(|lock| args.model.revision.as_deref() == Some(lock) && !is_derived(lock))
     {
@@ -252,10 +255,11 @@ async fn entry_request(
     Ok((request, pin, false))
 }
 
-/// Whether a file asks for the stored request again, and reading the source either must not or could not confirm the version.
+/// Whether the pin keeps its version without reading the source. That is the case if the entry repeats the stored
+/// request, and it has a lock, its source is unversioned, or it names a staged version.
 fn keeps_version(stored: VersionRequest, mut wanted: VersionRequest) -> bool {
     if wanted.lock.is_some() {
-        // An export lacks these.
+        // An exported file lacks these two fields, so take them from the stored request.
         wanted.omitted = wanted.omitted.or(stored.omitted.clone());
         wanted.lacks_signature = stored.lacks_signature;
     } else if stored.is_unversioned {
@@ -274,7 +278,7 @@ fn lock_mismatch(source: &str, actual: &str, lock: &str) -> Failure {
     ))
 }
 
-/// What an update changes. `options` has the new values of the settings that a [`PinView`] lacks.
+/// Describes what an update changes. `options` has the new values of the settings that a [`PinView`] lacks.
 fn differences(old: &PinView, new: &PinView, options: &Value) -> Vec<String> {
     let [old, new] = [old, new].map(|pin| {
         let mut fields = json!(pin.settings);
@@ -289,7 +293,8 @@ fn differences(old: &PinView, new: &PinView, options: &Value) -> Vec<String> {
     }))
 }
 
-/// The pin, unless it is gone, has an owner, or is not of the scoped token's team.
+/// Returns the pin if it may be pruned: it still exists, has no owner, and belongs to the token's team if the token is
+/// scoped.
 async fn prunable(api: &Api, name: &str) -> Result<Option<PinView>, Failure> {
     let Some(details) = api
         .find_pin(name)
@@ -309,7 +314,7 @@ async fn prunable(api: &Api, name: &str) -> Result<Option<PinView>, Failure> {
         .then_some(details.pin))
 }
 
-/// The pins to prune. A scoped token sees only those in its scope.
+/// Returns the pins to prune because the file does not list them. A scoped token sees only the pins in its scope.
 async fn unlisted(api: &Api, entries: &[Entry], is_confirmed: bool) -> Result<Vec<String>, Failure> {
     let pins = Vec::from_iter(api.pins().await?.pins.into_iter().map(|details| details.pin));
     let is_listed = |pin: &PinView| entries.iter().any(|entry| entry.name == pin.name);
@@ -364,7 +369,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_version_is_kept_only_for_the_same_request_with_its_lock_or_an_unversioned_source() {
+    fn source_is_not_read_again_for_the_same_request_if_locked_or_unversioned() {
         let request = |source: &str, lock: Option<&str>, is_unversioned| {
             let request = VersionRequest {
                 source: source.into(),

@@ -292,7 +292,7 @@ impl PinArgs {
         Ok(())
     }
 
-    /// `base` with the given options applied. Conflicts are checked here because files bypass clap.
+    /// Returns `base` with the given options applied. Conflicts are checked here because files bypass clap.
     pub(crate) fn settings(&self, base: PinSpec) -> Result<PinSpec, Failure> {
         let labels = Some(crate::nodes::selector_labels(&self.selector)?)
             .filter(|labels| self.all || !labels.is_empty());

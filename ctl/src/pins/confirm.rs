@@ -44,7 +44,8 @@ pub(super) async fn run(api: &Api, named: &[String], is_sure: bool, format: Form
     Ok(())
 }
 
-/// Those of the named pins that wait, or all that do and that the caller may change.
+/// Returns the `named` pins that await confirmation. Without names, it returns all such pins that the caller may
+/// change.
 async fn find_waiting(api: &Api, named: &[String]) -> Result<Vec<PinDetails>, Failure> {
     let mut candidates = named.to_vec();
     if named.is_empty() {
@@ -59,7 +60,7 @@ async fn find_waiting(api: &Api, named: &[String]) -> Result<Vec<PinDetails>, Fa
     Ok(waiting)
 }
 
-/// What the backup has and what the nodes link, if the pin waits.
+/// Compares the backup's version with what the nodes link, if the pin awaits confirmation.
 pub(super) fn comparison(details: &PinDetails) -> Option<String> {
     let (pin, rollout) = (&details.pin, &details.rollout);
     let unconfirmed = rollout.unconfirmed.as_ref()?;

@@ -19,44 +19,46 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The pause between two looks is this part of the time so far, within these bounds.
+/// The pause between polls is the elapsed time divided by this, but between [`MIN_POLL`] and [`MAX_POLL`].
 const POLL_DIVISOR: u32 = 20;
 const MIN_POLL: Duration = Duration::from_millis(25);
 const MAX_POLL: Duration = Duration::from_millis(200);
-/// Engines are missing for less than this when the leader changes or a node restarts.
+/// How long a possible failure must last to count. A change of leader or a node's restart hides engines for less than
+/// this.
 const GRACE: Duration = ENGINE_REPORT_INTERVAL.saturating_add(Duration::from_secs(3));
 /// The longest wait for nodes to report their engines, so that one which keeps reconnecting holds up nothing.
 const REPORT_GRACE: Duration = Duration::from_secs(15);
-/// A doubt that lasts this long is printed.
+/// A possible failure is printed once it has lasted this long.
 const SHOW_DOUBT_AFTER: Duration = Duration::from_secs(2);
-/// Links change within this time of a switch, on any fleet.
+/// How long a node may take to move its link after a switch. This suffices for a fleet of any size.
 const LINK_GRACE: Duration = Duration::from_secs(30);
 
 /// The engines that have been seen to follow a pin.
 #[derive(Default)]
 pub(crate) struct Engines {
     count: u64,
-    /// As far as the masters name them.
+    /// The engines' nodes, as far as the masters name them.
     nodes: BTreeSet<NodeId>,
-    /// The ids of those that have not been seen with the version, and of those that have.
+    /// The ids of the engines that have not been seen with the version. `finished` has those that have.
     unfinished: BTreeSet<u64>,
     finished: BTreeSet<u64>,
 }
 
 #[derive(Debug, PartialEq)]
 enum Verdict {
-    /// With the number of engines that are left out because they are still starting.
+    /// The engines have the version, except for this number that are still starting.
     Loaded(u64),
     Waiting(String),
-    /// A failure, if it lasts.
+    /// A problem that counts as a failure if it lasts for [`GRACE`].
     Doubtful(String),
-    /// Likewise, but it may take longer to pass.
+    /// An engine has not been offered the version. That counts as a failure if it lasts for [`LINK_GRACE`].
     Unlinked(String),
     Failed(String),
 }
 
 impl Engines {
-    /// Call it before the change, so that an engine which disappears meanwhile is missed.
+    /// Starts tracking the pin's engines, if `is_awaited`. Call it before the change, so that an engine which
+    /// disappears meanwhile is noticed.
     pub(crate) async fn if_awaited(api: &Api, pin: &str, is_awaited: bool) -> Result<Option<Self>, Failure> {
         let mut engines = Self::default();
         if is_awaited && let Some(details) = api.find_pin(pin).await? {
@@ -68,9 +70,9 @@ impl Engines {
         Ok(is_awaited.then_some(engines))
     }
 
-    /// Returns how many the groups have.
+    /// Records the engines in these groups, and returns their number.
     fn add(&mut self, groups: &[EngineGroup]) -> u64 {
-        // One that was lost while it was loading is shown as failed until reloads resume.
+        // An engine that vanished while loading is listed as failed until reloads resume, and must not be counted.
         let is_lost = |group: &&EngineGroup| group.has_failed() && group.model_ref.is_none();
         let count = groups
             .iter()
@@ -83,7 +85,7 @@ impl Engines {
         count
     }
 
-    /// Returns how many have disappeared before they had the version.
+    /// Records the engines' ids, and returns how many engines have disappeared before they had the version.
     fn track(&mut self, ids: &EngineIds) -> u64 {
         let (following, loaded) = (
             BTreeSet::from_iter(&ids.following),
@@ -299,7 +301,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn only_the_awaited_version_decides_and_a_missing_engine_is_missed() {
+    fn verdict_depends_only_on_the_awaited_version_and_notices_missing_engines() {
         let version = |revision: u8| json!({"model_id": "m", "revision": revision.to_string(), "format": "f", "provider": "p"});
         let group = |node: &str, status: &str, has: u8, wanted: u8| -> EngineGroup {
             let (has, wanted) = (version(has), version(wanted));

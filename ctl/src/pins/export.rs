@@ -25,7 +25,7 @@ const LOCK_ADVICE: &str = "# `lock` holds a pin at the files that its source had
 type Fields = Vec<(&'static str, Value)>;
 
 pub(super) async fn run(api: &Api, format: Format) -> Result<(), Failure> {
-    // `apply` can neither change nor prune the others.
+    // Leave out pins that have an owner or belong to another team, because `apply` can neither change nor prune them.
     let (own, others): (Vec<_>, Vec<_>) = { api.pins().await?.pins.into_iter() }
         .partition(|details| details.owner.is_none() && details.team != Some(PinTeam::Other));
     if let Some(held) = own.iter().find(|details| details.rollout.held) {
@@ -83,7 +83,8 @@ pub(super) fn latest(details: &PinDetails) -> Option<&VersionOrigin> {
     details.versions.iter().find(|it| it.model_ref == *model)
 }
 
-/// The request for the pin's latest version. If the masters have not stored it whole, the parts that they have.
+/// Returns the request for the pin's latest version. If the masters have not stored it, it is rebuilt from the parts
+/// that they have.
 pub(super) fn request_of(details: &PinDetails) -> VersionRequest {
     if let Some(request) = &details.request {
         return request.clone();
@@ -94,7 +95,7 @@ pub(super) fn request_of(details: &PinDetails) -> VersionRequest {
         request.source = format!("{PIN_SCHEME}{}", details.pin.name);
         return request;
     };
-    // Another pin's version changes, so each `apply` would follow it.
+    // Name the exact version instead. Another pin's version changes, and each `apply` would follow it.
     let is_staged = source.starts_with(PIN_SCHEME) || source.starts_with(MODEL_SCHEME);
     if is_staged || !(source.contains("://") || source.starts_with('/')) {
         request.source = models::source_of(model);
@@ -130,7 +131,7 @@ pub(super) fn request_of(details: &PinDetails) -> VersionRequest {
     }
 }
 
-/// Why the file may not create the pin's version on an empty cluster.
+/// Returns the reasons why the file may not create the pin's version on an empty cluster.
 fn gaps(details: &PinDetails, request: &VersionRequest) -> Vec<&'static str> {
     let gap = match &request.source {
         source if source.starts_with(PIN_SCHEME) => Some(
@@ -161,12 +162,12 @@ fn gaps(details: &PinDetails, request: &VersionRequest) -> Vec<&'static str> {
     gap.into_iter().chain(others.into_iter().flatten()).collect()
 }
 
-/// The keys that differ from their defaults.
+/// Returns the pin's keys and values for the file, without those that have their defaults.
 fn fields(details: &PinDetails, request: VersionRequest) -> Fields {
     let PinDetails { pin, rollout, .. } = details;
     let (spec, policy) = (&pin.settings, pin.settings.policy.clone().unwrap_or_default());
     let is_all = spec.count.is_none() && spec.selector.as_ref().is_some_and(|labels| labels.is_empty());
-    // With a step, a pin that names itself would request a version.
+    // Omit the step if the pin's source is a pin, because a step would make the entry request a new version.
     let step = latest(details).and_then(|it| it.step.filter(|_| !request.source.starts_with(PIN_SCHEME)));
     let lock = request.lock.map(|value| Lock::bind(&value, &request.source));
     let fields = [
@@ -217,7 +218,7 @@ fn object(fields: &Fields) -> Map<String, Value> {
         .collect()
 }
 
-/// JSON values are YAML too.
+/// Writes the pins as YAML. The values are written as JSON, which is valid YAML.
 fn yaml(pins: &[Fields]) -> String {
     let pin = |fields: &Fields| {
         let lines = Vec::from_iter(fields.iter().map(|(key, value)| format!("{key}: {value}\n")));

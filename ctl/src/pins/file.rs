@@ -24,7 +24,7 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 pub(super) const MAX_PINS: usize = 512;
 const EXAMPLE: &str = "`mooncakectl apply --help` has an example";
 
-/// The options of `pin create`, whose ids are the file's keys. Lists are split before they reach it.
+/// The options of `pin create`, whose ids are the file's keys. Lists are split before they reach this parser.
 static OPTIONS: LazyLock<Command> = LazyLock::new(|| {
     let command = PinArgs::augment_args(Command::default()).no_binary_name(true);
     command.mut_args(|arg| arg.value_delimiter(None))
@@ -34,12 +34,12 @@ static OPTIONS: LazyLock<Command> = LazyLock::new(|| {
 pub(crate) struct Entry {
     pub name: String,
     pub source: PathBuf,
-    /// What the source must resolve to.
+    /// The commit or digest that the source must resolve to.
     pub lock: Option<String>,
     pub args: PinArgs,
 }
 
-/// Every pin in the file, or the first error.
+/// Reads every pin in the file, or fails with the first error.
 pub(crate) fn read(path: &Path) -> Result<Vec<Entry>, Failure> {
     let file = if path == Path::new("-") {
         Path::new("/dev/stdin")
@@ -165,7 +165,7 @@ fn parse_options(words: &[OsString]) -> Result<PinArgs, String> {
     })
 }
 
-/// The option with this value, as it would be typed.
+/// Converts an option and its value to command-line arguments.
 fn typed(option: &Arg, value: &Node, directory: &Path) -> Result<Vec<OsString>, String> {
     let flag = format!("--{}", option.get_long().unwrap_or_default());
     let has_type = |id: TypeId| option.get_value_parser().type_id() == id;
@@ -204,7 +204,8 @@ fn path(value: &Node, directory: &Path) -> Result<PathBuf, String> {
 }
 
 impl Entry {
-    /// Sets the name, the source or the lock, or else checks an option and returns it as it would be typed.
+    /// Handles one key. It stores the name, the source or the lock. Any other key is checked as an option, and returned
+    /// as command-line arguments.
     fn set(&mut self, key: &str, value: &Node, directory: &Path) -> Result<Vec<OsString>, String> {
         if let Some(option) = OPTIONS.get_arguments().find(|arg| arg.get_id() == key) {
             let words = typed(option, value, directory)?;
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_cannot_expand_beyond_what_a_cluster_takes() {
+    fn file_with_more_items_than_a_cluster_accepts_is_refused() {
         let error = |pins: usize, nodes: usize| {
             let pin = |n| {
                 format!(

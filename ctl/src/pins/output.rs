@@ -20,7 +20,7 @@ pub(crate) struct Status {
     pub waiting: Vec<Wait>,
 }
 
-/// The version as it was requested, if `origins` know that.
+/// Names the version as it was requested, if `origins` has that request.
 pub(crate) fn label(origins: &[VersionOrigin], model: &ModelRef) -> String {
     let origin = origins.iter().find(|origin| origin.model_ref == *model);
     version(
@@ -33,7 +33,7 @@ pub(crate) fn step(origins: &[VersionOrigin], model: &ModelRef) -> Option<u64> {
     origins.iter().find(|origin| origin.model_ref == *model)?.step
 }
 
-/// Why engines of the pin wait, if its budget is spent.
+/// Why a pin's engines wait when unavailable engines use up its reload limit (its budget).
 pub(crate) const BUDGET_SPENT: &str =
     "engines that have died or vanished after a reload use all of --max-reloading";
 
@@ -52,7 +52,7 @@ pub(crate) fn stop_advice(pin: &str, current: &ModelRef, good: Option<&ModelRef>
     )
 }
 
-/// For a pin whose rollout had stopped before a change that kept its version.
+/// Returns the warning for a pin whose rollout had stopped before a change that kept its version.
 pub(super) fn stop_warning(PinDetails { pin, rollout, .. }: &PinDetails) -> String {
     let (name, good) = (&pin.name, rollout.good_version.as_ref());
     match rollout.reloads_stopped {
@@ -155,7 +155,7 @@ pub(crate) fn list(list: &PinList) -> String {
 }
 
 fn engine_counts(details: &PinDetails) -> Option<String> {
-    // A list has no groups to tell the two apart.
+    // `pin list` has no engine groups, so it cannot tell failed engines from those that need a restart.
     let needs_restart = |group: &EngineGroup| group.status == EngineStatus::NeedsRestart;
     let trouble = match details.engines.is_empty() || details.engines.iter().any(needs_restart) {
         true => "failed or to restart",

@@ -19,12 +19,13 @@ pub(crate) struct PushedPin<'a> {
     name: &'a str,
     path: &'a Path,
     args: &'a PinArgs,
-    /// The options' targets apply only to a new pin.
+    /// Whether an existing pin keeps its targets, so that the targets in the options apply only to a new pin.
     keeps_targets: bool,
-    /// The push's place in the order of the pin's updates.
+    /// The log index at which the push began, which orders it among the pin's updates.
     began: Option<u64>,
     allow_incomplete: bool,
-    /// Read before the upload, since a trainer may have deleted the checkpoint after it.
+    /// The checkpoint's training step. It is read before the upload, because a trainer may delete the checkpoint
+    /// afterwards.
     step: Option<u64>,
 }
 
@@ -43,7 +44,7 @@ impl<'a> PushedPin<'a> {
         }
     }
 
-    /// `None` if the pin does not exist, and the options can create it.
+    /// Reads the pin. Returns `None` if it does not exist, but the options suffice to create it.
     pub(crate) async fn find(&self, api: &Api) -> Result<Option<PinDetails>, Failure> {
         match (
             api.find_pin(self.name).await?,
@@ -57,13 +58,13 @@ impl<'a> PushedPin<'a> {
         }
     }
 
-    /// Rollbacks from now on, and updates that begin later, supersede the push.
+    /// Records the start of the push. Any later rollback, and any update that begins later, supersedes it.
     pub(crate) async fn begin(&mut self, api: &Api) -> Result<(), Failure> {
         self.began = api.begin_update(self.name).await?;
         Ok(())
     }
 
-    /// Fails if the pin would refuse the version. Gives the job the pin's options.
+    /// Fails if the pin would refuse the version. Also copies the pin's options into the push's job request.
     pub(crate) async fn check(&mut self, api: &Api, push: &mut PushRequest) -> Result<(), Failure> {
         let content = PinRequest {
             manifest: Some(ManifestSpec::clone(&push.manifest)),
@@ -82,7 +83,7 @@ impl<'a> PushedPin<'a> {
             },
         )
         .await?;
-        // Otherwise the masters know which nodes the pin has now.
+        // Name targets only if they are new or changed. Otherwise the masters use the pin's current nodes.
         (push.target_nodes, push.selector, push.count) = match is_new || did == Change::Targets {
             true => (settings.target_nodes, settings.selector, settings.count),
             false => (None, None, None),
@@ -91,7 +92,7 @@ impl<'a> PushedPin<'a> {
         Ok(())
     }
 
-    /// Makes a staged version the pin's latest. `None` if it is superseded, which has been printed.
+    /// Makes a staged version the pin's latest. If the push has been superseded, it prints that and returns `None`.
     pub(crate) async fn update(
         &self,
         api: &Api,
@@ -154,7 +155,7 @@ impl<'a> PushedPin<'a> {
             (settings.target_nodes, settings.selector, settings.count) =
                 (earlier.target_nodes, earlier.selector, earlier.count);
         }
-        // `--seed` names the node to upload to, this once.
+        // Keep the pin's own seed, because `--seed` only names the node that this push uploads to.
         settings.seed_node_id = earlier.seed_node_id;
         (request.pin.settings, request.pin.if_generation) = (settings, Some(generation));
         Ok(request)

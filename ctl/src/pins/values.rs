@@ -6,7 +6,8 @@ use mooncake_proto::text::cut;
 use mooncake_runtime::yaml::{Kind, Node};
 use std::collections::BTreeSet;
 
-/// The masters accept no more nodes or labels. YAML's own limits count comma-separated text as one value.
+/// The most items in a list, which is the masters' limit for nodes and labels. The YAML reader's limits do not cover
+/// this, because they count comma-separated text as one value.
 const MAX_ITEMS: usize = 1024;
 
 /// The entries of a mapping, or `None` for another kind of value.
@@ -64,7 +65,7 @@ fn split<T>(node: &Node, parse: fn(&str) -> Result<T, String>, all: &mut Vec<T>)
     Ok(())
 }
 
-/// A list, or comma-separated text.
+/// Parses a list, or comma-separated text.
 pub(crate) fn list<T>(node: &Node, parse: fn(&str) -> Result<T, String>) -> Result<Vec<T>, String> {
     let mut all = Vec::new();
     for item in items(node) {
@@ -73,7 +74,7 @@ pub(crate) fn list<T>(node: &Node, parse: fn(&str) -> Result<T, String>) -> Resu
     Ok(all)
 }
 
-/// A list, or one pattern.
+/// Parses a list of file patterns, or a single pattern.
 pub(crate) fn patterns(node: &Node) -> Result<Vec<String>, String> {
     if text(node).is_ok_and(|text| text.trim().contains([',', '\n'])) {
         return Err("write several patterns as a list, such as ['*.json', '*.md']".into());
@@ -82,7 +83,7 @@ pub(crate) fn patterns(node: &Node) -> Result<Vec<String>, String> {
     items(node).iter().map(pattern).collect()
 }
 
-/// A mapping, `KEY=VALUE,...`, or a list of either.
+/// Parses labels that are given as a mapping, as `KEY=VALUE,...`, or as a list of either.
 pub(crate) fn labels(node: &Node) -> Result<Vec<(String, String)>, String> {
     let mut labels = Vec::new();
     for item in items(node) {

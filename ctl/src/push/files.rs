@@ -26,7 +26,7 @@ use std::{
 };
 use url::Url;
 
-/// `None` leaves the id to the directory's name.
+/// Chooses the model id if the user gave none. `None` means that the directory's name is used.
 pub(super) async fn default_model_id(
     api: &Api,
     path: &Path,
@@ -54,7 +54,8 @@ pub(super) async fn default_model_id(
     Ok(Some(format!("{team}/{name}")))
 }
 
-/// The options, amended to leave behind what only a trainer needs. An optimizer's state is twice as large as the weights.
+/// Returns the file selection options, extended to omit what only a trainer needs. An optimizer's state is twice as
+/// large as the weights.
 pub(super) fn selection(
     path: &Path,
     filter: &FilterArgs,
@@ -100,7 +101,7 @@ impl Files {
         Self(files)
     }
 
-    /// The files in `--base-dir`. Blocking.
+    /// Lists the files in `--base-dir`. Does blocking I/O.
     pub(super) fn of_base(path: &Path) -> Result<Self, Failure> {
         let tree = mooncake_model_files::walk(path, Filter::default(), |_| true)
             .map_err(|why| Failure::usage(format!("cannot use --base-dir: {why}")))?;
@@ -121,13 +122,14 @@ impl Files {
         self.0.get(path)
     }
 
-    /// Blocking.
+    /// Fails if any file's size or modification time has changed. Does blocking I/O.
     pub(super) fn check_unchanged(&self) -> Result<(), Failure> {
         self.0.values().try_for_each(check_unchanged)
     }
 }
 
-/// The seed finds any other change by the file's checksum. Blocking.
+/// Fails if the file's size or modification time has changed. The seed finds any other change by its checksum. Does
+/// blocking I/O.
 pub(super) fn check_unchanged(file: &LocalFile) -> Result<(), Failure> {
     let now = fs::metadata(&file.real).map_err(|error| unreadable(file, &error))?;
     match (now.len(), now.modified().ok()) == (file.size_bytes, file.modified) {
@@ -146,7 +148,7 @@ pub(super) fn unreadable(file: &LocalFile, error: &io::Error) -> Failure {
     ))
 }
 
-/// `None` if the file is no weights that the codec understands. Blocking.
+/// Reads the file's tensor layout, or returns `None` if the codec does not understand its format. Does blocking I/O.
 pub(super) fn tensors(file: &LocalFile) -> Option<Tensors> {
     let mut reader = BufReader::new(File::open(&file.real).ok()?);
     Tensors::read(&file.path, file.size_bytes, &mut reader).ok()
@@ -157,7 +159,7 @@ pub(super) fn tensors(file: &LocalFile) -> Option<Tensors> {
 pub(crate) struct Base(Arc<OnceLock<Vec<(LocalFile, Digest)>>>);
 
 impl Base {
-    /// Hashes them in the background. A file that cannot be hashed is only no base.
+    /// Hashes the weight files in the background. A file that cannot be hashed is simply not used as a base.
     pub(super) fn hash(files: &Files) -> Self {
         let weights = files.0.values().filter(|file| Format::of(&file.path).is_some());
         let files = Vec::from_iter(weights.take(MAX_BASE_FILES).cloned());
@@ -174,7 +176,7 @@ impl Base {
         base
     }
 
-    /// Blocks until they are hashed.
+    /// Returns the files and their digests. Blocks until they are hashed.
     pub(super) fn files(&self) -> &[(LocalFile, Digest)] {
         self.0.wait()
     }

@@ -34,28 +34,29 @@ use tokio::{
 };
 use url::Url;
 
-/// Concurrent requests, and the bytes of blocks in each. Together they bound the memory and fill a long link.
+/// The range of the number of concurrent requests, each with up to [`BATCH_BYTES`] of blocks. Together they bound the
+/// memory use, and are enough to fill a high-latency link.
 const REQUESTS: RangeInclusive<usize> = 8..=64;
 const BATCH_BYTES: u64 = 4 << 20;
-/// Each request that ends within this time adds a concurrent one, up to what the seed can use. On a slow link, more would only
-/// delay every block.
+/// Each request that ends within this time raises the concurrency by one, up to what the seed can use. On a slow link,
+/// more would only delay every block.
 const FAST_REQUEST_TIME: Duration = Duration::from_secs(2);
-/// Enough for one batch over a megabit per second that all requests share.
+/// The timeout of an upload request. It suffices for one batch even if all requests share one megabit per second.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 const PLAN_TIMEOUT: Duration = Duration::from_secs(30);
-/// After this, another node is tried.
+/// How long a seed may take to respond for the first time. After that, another node is tried.
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 const BODY_LIMIT_ADVICE: &str = "A proxy in front of the node must take request bodies of 5 MiB, as with nginx's `client_max_body_size 5m`";
-/// After a round that failed or found nothing to send.
+/// The pause after a round that failed or found nothing to send.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Between two lines of progress, where there is no bar.
+/// The interval between progress lines, where there is no progress bar.
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Why a round ended early.
 enum Interruption {
     /// The seed has no task for the push at the moment.
     NotExpected,
-    /// A delta did not decode.
+    /// The seed could not decode a delta against its base.
     WrongBase,
     /// The seed's certificate is not trusted.
     Untrusted(String),
@@ -63,7 +64,7 @@ enum Interruption {
     Fatal(Failure),
 }
 
-/// One file of one round.
+/// A local file that one round of the upload reads.
 struct Source {
     file: LocalFile,
     tensors: OnceLock<Option<Tensors>>,
@@ -79,9 +80,10 @@ struct Piece {
 
 pub(crate) struct Uploader {
     credentials: Credentials,
-    /// For loopback, and for other addresses.
+    /// The HTTP clients for loopback addresses and for all others.
     clients: watch::Sender<(Client, Client)>,
-    /// The cluster's authorities according to the masters, for a caller that trusts only a load balancer's.
+    /// The cluster's certificate authorities according to the masters, for a caller that trusts only the load
+    /// balancer's authority.
     authorities: watch::Sender<Option<String>>,
     files: Files,
     base: Option<Base>,
@@ -91,7 +93,7 @@ pub(crate) struct Uploader {
     withheld: watch::Sender<Option<&'static str>>,
     finished: Notify,
     sent_bytes: AtomicU64,
-    /// Since when the URL has been tried, until it has responded once.
+    /// When the URL was first tried. `None` once the seed has responded.
     unanswered_since: watch::Sender<Option<Instant>>,
     bar: ProgressBar,
 }
@@ -120,7 +122,7 @@ impl Uploader {
         })
     }
 
-    /// As they were on the wire.
+    /// Returns the bytes that have been sent, after compression.
     pub(crate) fn sent_bytes(&self) -> u64 {
         self.sent_bytes.load(Relaxed)
     }
@@ -130,14 +132,15 @@ impl Uploader {
         self.unanswered_since.borrow().is_some()
     }
 
-    /// Whether the seed has never responded, although it has had the time.
+    /// Whether the seed has not responded at all within [`FIRST_RESPONSE_TIMEOUT`].
     pub(crate) fn is_out_of_reach(&self) -> bool {
         self.unanswered_since
             .borrow()
             .is_some_and(|since| since.elapsed() >= FIRST_RESPONSE_TIMEOUT)
     }
 
-    /// A new leader has no URL until the seed has reconnected, so the last one stays in use.
+    /// Sets the URL to upload to. `None` keeps the last one, because a new leader has no URL until the seed has
+    /// reconnected.
     pub(crate) fn send_to(&self, url: Option<String>, authorities: Option<String>) {
         if authorities.is_some() {
             self.authorities.send_replace(authorities);
@@ -146,7 +149,7 @@ impl Uploader {
             .send_if_modified(|old| url.is_some() && std::mem::replace(old, url) != *old);
     }
 
-    /// Keeps the upload from finishing, or with `None` lets it.
+    /// Holds back the file at `path`, which keeps the upload from finishing. `None` releases it.
     pub(crate) fn withhold(&self, path: Option<&'static str>) {
         self.withheld.send_replace(path);
     }
@@ -220,7 +223,7 @@ impl Uploader {
                     continue;
                 }
                 Err(Interruption::Network(why)) => {
-                    // The path is a secret.
+                    // Show only the URL's origin, because its path is a secret.
                     let why = format!("cannot upload to {}: {why}", url.origin().ascii_serialization());
                     let since = failing_since.get_or_insert_with(|| {
                         self.note(&format!("{why}; retrying. If that is the wrong address for this machine, set the node's --push-url"));
@@ -236,7 +239,8 @@ impl Uploader {
         }
     }
 
-    /// Adds the cluster's authorities. The masters chose the URL, so trusting them on its certificate adds no risk.
+    /// Also trusts the cluster's certificate authorities. That adds no risk, because the masters that name them also
+    /// chose the URL.
     fn trust_cluster(&self) -> bool {
         let Some(pem) = self.authorities.borrow().clone() else {
             return false;
@@ -268,7 +272,7 @@ impl Uploader {
             }
             plan?.json::<UploadPlan>().await.map_err(network)
         };
-        // Before the base is hashed, which can take long.
+        // Check that the seed is reachable before waiting for the base to be hashed, which can take long.
         if self.base().is_some() && self.unanswered_since.borrow().is_some() {
             ask(&UploadOffer::default()).await?;
         }
@@ -282,7 +286,7 @@ impl Uploader {
             );
             Ok(offer)
         });
-        // The seed gives up on a caller that is silent while it hashes a large base.
+        // Keep sending requests while a large base is being hashed, because the seed gives up on a silent caller.
         let keep_alive = async {
             loop {
                 sleep(LINE_INTERVAL).await;
@@ -349,7 +353,8 @@ impl Uploader {
         Ok(())
     }
 
-    /// The missing blocks. A node writes to each file serially, so consecutive batches belong to different files.
+    /// Groups the missing blocks into batches. A node writes to each file serially, so consecutive batches belong to
+    /// different files.
     fn batches(&self, plan: &UploadPlan, requests: usize) -> Result<Vec<Vec<Piece>>, Interruption> {
         let wrong = || {
             Interruption::Fatal(Failure::Job(
@@ -398,7 +403,7 @@ impl Uploader {
         Ok(interleave(files, requests))
     }
 
-    /// The body of one request. Blocking.
+    /// Reads and encodes the body of one request. Does blocking I/O.
     fn encode(&self, batch: &[Piece], index: &BaseIndex) -> Result<Vec<u8>, Failure> {
         let capacity = batch.iter().map(|piece| BlockHeader::BYTES + piece.len).sum();
         let (mut body, mut block, mut encoder) =
@@ -455,7 +460,8 @@ impl Uploader {
     }
 }
 
-/// Takes one item in turn from each of `width` groups, and begins the next group when one ends. Each keeps its order.
+/// Takes one item in turn from each of `width` groups, and begins the next group when one ends. The items of a group
+/// keep their order.
 fn interleave<T>(groups: Vec<Vec<T>>, width: usize) -> Vec<T> {
     let mut waiting = groups.into_iter().map(Vec::into_iter);
     let (mut active, mut all) = (VecDeque::from_iter(waiting.by_ref().take(width)), Vec::new());

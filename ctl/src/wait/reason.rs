@@ -17,18 +17,18 @@ use tokio::{
 };
 
 const NODE_INTERVAL: Duration = Duration::from_secs(1);
-/// A whole fleet may be waiting.
+/// The interval between requests to the masters. It is long, because a whole fleet may be waiting.
 const MASTER_INTERVAL: Duration = Duration::from_secs(5);
 const MASTER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The rate is measured over this many looks at the node.
+/// The transfer rate is measured over this many polls of the node.
 const RATE_SAMPLES: usize = 6;
 
-/// What the loop that looks for the model shares with [`track`].
+/// The state that the loop which waits for the model shares with [`track`].
 #[derive(Default)]
 pub(super) struct Reason {
     text: RefCell<Option<String>>,
-    /// When the node had how many of how many bytes, oldest first.
+    /// Samples of the node's progress as (time, staged bytes, total bytes), oldest first.
     samples: RefCell<VecDeque<(Instant, u64, u64)>>,
     wanted: Notify,
 }
@@ -39,7 +39,7 @@ impl Reason {
         self.text.borrow().clone()
     }
 
-    /// `None` unless the model is arriving.
+    /// Returns the transfer's progress, or `None` unless the model is being transferred.
     pub(super) fn progress(&self) -> Option<Progress> {
         let samples = self.samples.borrow();
         let (&(start, before, _), &(end, bytes_staged, bytes_total)) = samples.front().zip(samples.back())?;
@@ -75,9 +75,10 @@ pub(super) async fn track(cli: &Globals, source: &Source, name: &ModelName, reas
         reason
             .text
             .replace(from_masters.clone().or(own.as_ref().map(describe)));
-        // A model that is already staged costs the masters no request.
+        // Start only once a reason is needed, so that an already staged model causes no request to the masters.
         reason.wanted.notified().await;
-        // A node that gets nothing from its peers cannot see that they all wait for the seed.
+        // Use the node's own reason, unless that is only that no peer sends. The node cannot see that its peers all
+        // wait for the seed.
         if own.as_ref().is_some_and(|own| own.detail != NO_PEER_SENDS) {
             from_masters = None;
         } else if cli.has_endpoint() && Instant::now() >= ask_at {
@@ -97,7 +98,8 @@ pub(super) async fn track(cli: &Globals, source: &Source, name: &ModelName, reas
     }
 }
 
-/// Which commit a branch or tag means is not known before it is staged, so only the id is compared.
+/// Whether `name` may refer to this model. Only the id is compared, because the commit of a branch or tag is not known
+/// before it is staged.
 fn is_meant(name: &ModelName, model: &ModelRef, pins: &[String]) -> bool {
     let has_id =
         |reading: &Reading<'_>| reading.id.eq_ignore_ascii_case(&model.model_id) && reading.fits(model);

@@ -48,7 +48,7 @@ async fn replace_runs_each_step_and_waits_for_the_new_master() {
     let fake = Fake::start(|r| match r.line().as_str() {
         "GET /api/v1/cluster/members" => ok(status(1, &[1, 2, 3])),
         "POST /api/v1/cluster/add" => changed(4, "master 4 was added"),
-        // Behind at first.
+        // The new master is still behind at the first attempt to promote it.
         "POST /api/v1/cluster/promote" if r.number == 2 => {
             problem(ProblemCode::MemberBehind, "master 4 is 5000 log entries behind")
         }
@@ -107,7 +107,7 @@ async fn transfer_without_target_names_current_leader() {
 }
 
 #[tokio::test]
-async fn a_refusal_is_shown_as_it_is() {
+async fn masters_refusal_is_shown_with_its_status_and_detail() {
     let fake = Fake::start(|_| problem(ProblemCode::QuorumAtRisk, "writes would stop")).await;
     let output = ctl(&[&fake.url], &["cluster", "remove", "2"]).await;
     exits(&output, 2, &["Too few voters", "(409)", "writes would stop"]);
@@ -140,7 +140,7 @@ async fn backup_gets_its_final_name_only_when_complete() {
     let file = at(&dir, "backup.mcb");
     std::fs::write(&file, "the last one").unwrap();
     let before = std::fs::read_dir(dir.path()).unwrap().count();
-    // Cut off, and altered: as a broken connection and a broken machine do it.
+    // One backup is truncated, as by a broken connection, and one is altered, as by faulty hardware.
     for bad in [backup_file()[..900].to_vec(), {
         let mut bytes = backup_file();
         bytes[700] ^= 1;
@@ -183,7 +183,7 @@ async fn a_backup_that_is_interrupted_leaves_nothing() {
     for (signal, code) in [("INT", 130), ("TERM", 143)] {
         let dir = tempfile::tempdir().unwrap();
         let file = at(&dir, "backup.mcb");
-        // The beginning of a backup, and then nothing more.
+        // This server sends the beginning of a backup, and then stalls.
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let server = tokio::spawn(async move {

@@ -3,7 +3,7 @@
 use crate::*;
 
 #[tokio::test]
-async fn a_folder_is_sent_as_a_manifest_with_a_selector() {
+async fn directory_is_sent_as_a_manifest_with_a_selector() {
     let fake = Fake::start(friendly).await;
     let dir = folder();
     let output = ctl(
@@ -36,7 +36,7 @@ async fn a_folder_is_sent_as_a_manifest_with_a_selector() {
 }
 
 #[tokio::test]
-async fn a_manifest_in_two_steps() {
+async fn manifest_created_in_advance_can_be_distributed_with_options() {
     let fake = Fake::start(friendly).await;
     let dir = folder();
     let file = at(&dir, "m.json");
@@ -100,7 +100,7 @@ async fn a_manifest_in_two_steps() {
 }
 
 #[tokio::test]
-async fn a_whole_request_is_sent_as_it_is() {
+async fn complete_request_file_is_sent_unchanged() {
     let fake = Fake::start(friendly).await;
     let dir = folder();
     let file = at(&dir, "request.json");
@@ -125,7 +125,7 @@ async fn a_whole_request_is_sent_as_it_is() {
     assert_eq!(request.job_id, whole.job_id);
     assert!(request.replica_policy.is_some());
     assert_eq!(digest(request), digest(whole.clone()));
-    // What is given replaces that, and nothing else.
+    // An option replaces only its own field of the request.
     let request = run(&["--seed", "n9:1"]).await;
     assert_eq!(request.seed_node_id.as_deref(), Some("n9:1"));
     assert_eq!(request.target_nodes, whole.target_nodes);
@@ -134,7 +134,7 @@ async fn a_whole_request_is_sent_as_it_is() {
     assert_eq!(request.seed_node_id, whole.seed_node_id);
     assert_eq!(request.target_nodes, Some(vec!["n8:1".to_owned()]));
     assert!(request.replica_policy.is_none(), "it counted other targets");
-    // What it says of the model is for the master to compare with its manifest; options hold for both.
+    // The file's `model` is sent unchanged, for the master to compare with the manifest. Options apply to both.
     let mut other = whole.clone();
     other.model.as_mut().unwrap().model_id = Some("other".into());
     std::fs::write(&file, serde_json::to_string(&other).unwrap()).unwrap();
@@ -146,7 +146,7 @@ async fn a_whole_request_is_sent_as_it_is() {
         (Some("other"), Some("r7"))
     );
     assert_eq!(manifest.revision.as_deref(), Some("r7"));
-    // A manifest names no nodes.
+    // A bare manifest names no nodes, so the command needs `--to` or `--all`.
     let manifest = at(&dir, "manifest.json");
     std::fs::write(&manifest, serde_json::to_string(&whole.manifest).unwrap()).unwrap();
     exits(
@@ -157,8 +157,9 @@ async fn a_whole_request_is_sent_as_it_is() {
 }
 
 #[tokio::test]
-async fn failover_makes_one_job() {
-    // The first cannot serve, the second takes the request and never answers it in time, the third answers.
+async fn failover_between_masters_creates_only_one_job() {
+    // The first master is shutting down, the second accepts the request but does not respond in time, and the third
+    // responds.
     let draining = Fake::start(|r| match r.method.as_str() {
         "GET" => friendly(r),
         _ => problem(ProblemCode::Draining, "stopping"),

@@ -4,7 +4,7 @@ use crate::*;
 use mooncake_runtime::anonymous::Refusal;
 
 #[tokio::test]
-async fn odd_nodes_and_expiring_tokens_are_named() {
+async fn nodes_with_other_builds_and_expiring_tokens_are_reported() {
     let closed = nobody().to_string();
     let node = |(id, version): (&str, &str)| NodeEntry {
         version: version.into(),
@@ -38,7 +38,7 @@ async fn odd_nodes_and_expiring_tokens_are_named() {
             "node c:1 runs 0.10.0+bb, whereas others run 0.10.0+aa",
             "node d:1 runs 0.9.0, which is older than 0.10.0",
             &format!("token {expiring} expires"),
-            // This master has no such route.
+            // The fake master lacks the route for deletions.
             "deletions: ",
         ] {
             assert!(report.contains(part), "{part}: {report}");

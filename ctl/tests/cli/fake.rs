@@ -1,4 +1,4 @@
-//! A master that answers what a test says, on loopback.
+//! A fake master on loopback, whose responses the test supplies.
 
 use axum::{
     Router,
@@ -14,19 +14,19 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-/// A request as it came.
+/// A request that the fake master has received.
 #[derive(Clone, Debug)]
 pub struct Request {
     pub method: Method,
     pub path: String,
     pub query: HashMap<String, String>,
     pub body: serde_json::Value,
-    /// Counts from 0.
+    /// The request's position among all received requests, counted from 0.
     pub number: usize,
 }
 
 impl Request {
-    /// `GET /path`.
+    /// Returns the method and the path, such as `GET /path`.
     pub fn line(&self) -> String {
         format!("{} {}", self.method, self.path)
     }

@@ -1,4 +1,4 @@
-//! Directories, model files and manifests as people have them.
+//! Tests with directories, model files and manifests in the forms that users have.
 
 use crate::*;
 use std::fs;

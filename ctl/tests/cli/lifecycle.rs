@@ -74,7 +74,8 @@ async fn verify_and_retry_keep_their_job_id_across_failover() {
     assert_eq!(good.posted("/verify")[0]["nodes"], json!(["n:1"]));
 }
 
-/// A master on which the real deletion finds the model gone, as after a lost response.
+/// Imitates a master on which the dry run succeeds but the real deletion finds the model gone, as after a lost
+/// response.
 pub fn deleting(r: &Request) -> axum::response::Response {
     match r.path.as_str() {
         "/api/v1/models/delete" if r.body["dry_run"] == true => {
@@ -147,7 +148,7 @@ async fn drain_waits_until_it_is_done_or_cannot_proceed() {
 }
 
 #[tokio::test]
-async fn remove_tells_a_lost_response_from_an_unknown_node() {
+async fn remove_distinguishes_a_lost_response_from_an_unknown_node() {
     let fake = Fake::start(|r| match r.method.as_str() {
         "DELETE" if r.query.is_empty() => problem(ProblemCode::NodeInUse, "only copy"),
         "DELETE" => problem(ProblemCode::NodeNotFound, "unknown"),

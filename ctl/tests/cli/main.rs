@@ -48,7 +48,7 @@ fn stderr(output: &Output) -> String {
     String::from_utf8(output.stderr.clone()).unwrap()
 }
 
-/// Asserts on the exit code, and on what is said on standard error.
+/// Asserts the exit code, and that standard error contains each of the texts in `says`.
 #[track_caller]
 fn exits(output: &Output, code: i32, says: &[&str]) {
     let (out, err) = (stdout(output), stderr(output));
@@ -202,7 +202,8 @@ fn prints(output: &Output, part: &str) {
     assert!(stdout(output).contains(part), "{}", stdout(output));
 }
 
-/// Two nodes up and one down; every create makes a job that is done at once.
+/// Imitates a healthy master with two nodes up and one down. Every create request gives a job that completes
+/// immediately.
 fn friendly(request: &Request) -> axum::response::Response {
     match request.line().as_str() {
         "GET /api/v1/nodes" => ok(NodeList {
@@ -293,7 +294,7 @@ async fn unreachable_masters_exit_with_code_3() {
 }
 
 #[tokio::test]
-async fn a_frozen_master_is_left_before_the_timeout_but_a_slow_one_is_not() {
+async fn frozen_master_is_abandoned_before_the_timeout_but_a_slow_one_is_not() {
     let frozen = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let frozen = format!("http://{}", frozen.local_addr().unwrap());
     let healthy = Fake::start(friendly).await;
@@ -307,7 +308,7 @@ async fn a_frozen_master_is_left_before_the_timeout_but_a_slow_one_is_not() {
         &[],
     );
 
-    // It responds only once it has been probed twice.
+    // The slow master responds only after its liveness has been probed twice.
     let (probes, spare) = (Arc::new(Semaphore::new(0)), Fake::start(friendly).await);
     let slow = Fake::start(move |r| {
         if r.path == "/livez" {
@@ -403,8 +404,8 @@ async fn refusals_and_usage_errors_exit_with_code_2() {
 }
 
 #[tokio::test]
-async fn watching_leaves_a_frozen_master_behind_a_balancer() {
-    // The request at `hangs` reaches the frozen master, and so does its first copy.
+async fn watch_moves_off_a_frozen_master_behind_a_balancer() {
+    // Request number `hangs` reaches the frozen master, and so does the first duplicate of it.
     let watch = async |line: &str, hangs: usize, running: serde_json::Value, done: serde_json::Value| {
         let fake = Fake::start(move |r| match r.number {
             number if number < hangs => ok(&running),
@@ -438,8 +439,8 @@ async fn watching_leaves_a_frozen_master_behind_a_balancer() {
 }
 
 #[tokio::test]
-async fn watching_tells_how_the_job_ended() {
-    // planned → seeding → … → the end, by long poll; the master is away in between.
+async fn watch_reports_the_jobs_outcome_in_its_exit_code() {
+    // Long polls follow the job from `planned` to its end, and the master is unavailable in between.
     for (end, code) in [
         (JobStatus::Completed, 0),
         (JobStatus::Failed, 1),
@@ -496,7 +497,7 @@ async fn cancel_is_retried_after_a_lost_response() {
 }
 
 #[tokio::test]
-async fn lists_go_through_all_pages() {
+async fn list_commands_read_all_pages() {
     let fake = Fake::start(|r| {
         assert_eq!(
             (r.query["status"].as_str(), r.query["node"].as_str()),
@@ -543,7 +544,7 @@ async fn lists_go_through_all_pages() {
 }
 
 #[tokio::test]
-async fn nodes_models_and_cluster() {
+async fn nodes_models_and_cluster_commands_print_the_masters_responses() {
     let fake = Fake::start(|r| match r.path.as_str() {
         "/api/v1/nodes" => friendly(r),
         "/api/v1/models" => model_page(r, vec![model_view(model())]),

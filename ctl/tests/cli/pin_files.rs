@@ -11,7 +11,8 @@ async fn apply(text: &str) -> (Output, Vec<Value>) {
     let output = tokio::process::Command::new("prlimit")
         .args([
             &format!("--data={}", 256 << 20),
-            // Seconds of CPU time. Without its limits, the reader needs minutes for the files below.
+            // Limit the CPU time to 20 s. Without its own limits, the YAML reader would need minutes for the files of
+            // these tests.
             "--cpu=20",
             env!("CARGO_BIN_EXE_mooncakectl"),
         ])
@@ -62,7 +63,7 @@ async fn other_spellings_give_the_same_request() {
 }
 
 #[tokio::test]
-async fn doubtful_values_change_nothing() {
+async fn ambiguous_values_are_refused_before_any_request() {
     for (fields, says) in [
         ("count: 2; selector:", "line 5: `selector` is empty"),
         ("all: true; selector: ''", "`selector` is empty"),

@@ -42,7 +42,7 @@ async fn tables_fit_without_cutting_values() {
             stdout(&output)
         );
     }
-    // The fencing token is 7.
+    // The FAILURES column shows 0, and not the placement's fencing token, which is 7.
     prints(&run(&fake, "jobs get j").await, "yes       0         tcp");
 }
 

@@ -4,7 +4,7 @@ use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
 const QUANTIZATION_SETTINGS: [&str; 3] = ["quantization_config", "compression_config", "quantization"];
-/// Those of ModelOpt, GPTQ and AWQ, which may leave `config.json` as it was.
+/// The configuration files of ModelOpt, GPTQ and AWQ. These tools may leave `config.json` unchanged.
 const QUANTIZATION_FILES: [&str; 3] = [
     "hf_quant_config.json",
     "quantize_config.json",
@@ -17,9 +17,9 @@ const LAYER_LISTS: [&str; 4] = [
     "block_types",
     "attn_type_list",
 ];
-/// Parts of the types of layers that carry a state from token to token. `attn_type_list` has 0 for them.
+/// Substrings of the types of layers that carry state from token to token. `attn_type_list` marks such layers with 0.
 const RECURRENT_LAYERS: [&str; 5] = ["mamba", "linear_attention", "conv", "hybrid", "recurrent"];
-/// How the names of those layers' settings begin.
+/// The name prefixes of the settings of recurrent layers.
 const RECURRENT_SETTINGS: [&str; 10] = [
     "mamba_",
     "ssm_",

@@ -5,10 +5,12 @@ use mooncake_proto::{digest::Digest, text::cut};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Lists the parts of a sentence-transformers model, such as its pooling and its Dense head, each with its folder.
+/// The file that lists the modules of a sentence-transformers model, such as its pooling and its Dense head, each with
+/// its directory.
 const MODULES: &str = "modules.json";
 const GENERATION: &str = "generation_config.json";
-/// What engines take from [`GENERATION`] as the defaults of requests, each with the value that equals its absence.
+/// The settings that engines take from [`GENERATION`] as request defaults, each with the value that applies if it is
+/// absent.
 const SAMPLING_DEFAULTS: [(&str, Option<f64>); 9] = [
     ("temperature", Some(1.0)),
     ("top_k", Some(0.0)),
@@ -20,8 +22,8 @@ const SAMPLING_DEFAULTS: [(&str, Option<f64>); 9] = [
     ("max_new_tokens", None),
     ("skip_special_tokens", None),
 ];
-/// They say how inputs are prepared. Each release of their libraries writes other defaults, so only the settings that both
-/// versions have are compared.
+/// The files that say how inputs are prepared. Each release of their libraries writes other defaults, so only the
+/// settings that both versions have are compared.
 const INPUT_SETTINGS: [&str; 5] = [
     "sentence_bert_config.json",
     "config_sentence_transformers.json",
@@ -32,21 +34,21 @@ const INPUT_SETTINGS: [&str; 5] = [
 
 #[derive(Debug, Default)]
 pub(super) struct StartupFiles {
-    /// Of [`MODULES`] and of each file in its folders, by path.
+    /// The digests of [`MODULES`] and of each file in the modules' directories, by path.
     modules: BTreeMap<String, Digest>,
-    /// `None` without the file.
+    /// The sampling defaults, or `None` if the version has no [`GENERATION`] file.
     sampling: Option<BTreeMap<&'static str, Value>>,
-    /// By file and JSON pointer.
+    /// The values in the [`INPUT_SETTINGS`] files, by file name and JSON pointer.
     inputs: BTreeMap<(&'static str, String), Value>,
 }
 
-/// Makes 1 equal to 1.0.
+/// Converts numbers to floats, so that 1 equals 1.0.
 fn normalized(value: &Value) -> Value {
     value.as_f64().map_or_else(|| value.clone(), Value::from)
 }
 
 impl StartupFiles {
-    /// `bytes` reads one of a version's `files`.
+    /// Reads the startup files among a version's `files`. `bytes` returns the content of one file.
     pub(super) fn read(files: &BTreeSet<&str>, bytes: impl Fn(&str) -> Option<Vec<u8>>) -> Self {
         let document = |name: &str| bytes(name).map(|bytes| parse(&bytes));
         let list = document(MODULES).unwrap_or_default();
@@ -85,7 +87,7 @@ impl StartupFiles {
         );
         while let Some((file, pointer, value)) = rest.pop() {
             match value {
-                // The names and releases of the classes that wrote the file are no settings.
+                // Skip the class names and library releases that wrote the file, which are not settings.
                 _ if ["/__version__", "_class", "_processor_type"]
                     .iter()
                     .any(|end| pointer.ends_with(end)) => {}
@@ -104,7 +106,7 @@ impl StartupFiles {
         }
     }
 
-    /// Takes what this version lacks from `loaded`.
+    /// Copies the files that this version lacks from `loaded`.
     pub(super) fn inherit(&mut self, loaded: &Self) {
         if self.modules.is_empty() {
             self.modules.clone_from(&loaded.modules);
@@ -117,7 +119,7 @@ impl StartupFiles {
         }
     }
 
-    /// Fails with the first difference.
+    /// Compares with the `loaded` version's files, and fails with the first difference.
     pub(super) fn compare(&self, loaded: &Self) -> Result<(), String> {
         let describe = |file: &str, name: &str, old: Option<&Value>, new: Option<&Value>| {
             let [old, new] = [old, new].map(|value| {

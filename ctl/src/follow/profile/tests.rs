@@ -1,7 +1,7 @@
 use super::*;
 
-/// A small model, with the values at these pointers into `{FILE: CONTENT}` replaced. Null removes a file,
-/// and a colon in its name stands for a slash.
+/// Returns the profile of a small model, after replacing the values at these JSON pointers into `{FILE: CONTENT}`. Null
+/// removes a file, and a colon in a file's name stands for a slash.
 fn profile(changes: &[(&str, Value)]) -> Result<Profile, String> {
     let mut files = json!({
         "w": {"a": {"dtype": "BF16", "shape": [2, 2], "data_offsets": [0, 8]}},
@@ -47,7 +47,7 @@ fn compare(changes: &[(&str, Value)]) -> Result<(), String> {
 }
 
 #[test]
-fn a_trainer_may_write_the_same_model_in_its_own_way() {
+fn same_model_saved_differently_by_a_trainer_needs_no_restart() {
     let rope = json!({"rope_theta": 100.0, "rope_type": "default"});
     let config = json!({"transformers_version": "5.2", "rope_parameters": rope, "eps": 0.5, "head_dim": 2, "use_cache": false});
     let steps =
@@ -67,7 +67,7 @@ fn a_trainer_may_write_the_same_model_in_its_own_way() {
 }
 
 #[test]
-fn any_change_of_meaning_needs_a_restart() {
+fn change_of_tensors_config_or_tokenizer_needs_a_restart() {
     let tensor = json!({"b": {"dtype": "BF16", "shape": [2, 2], "data_offsets": [0, 8]}});
     let scaled = json!({"transformers_version": "5.2", "rope_theta": 100, "eps": 0.5, "rope_parameters": {"factor": 4}});
     for (pointer, value, expected) in [
@@ -149,7 +149,7 @@ fn a_tied_head_and_the_spelling_of_infinity_do_not_matter() {
 }
 
 #[test]
-fn a_version_without_a_tokenizer_does_not_hide_the_change_of_the_next() {
+fn version_without_a_tokenizer_does_not_hide_a_tokenizer_change_in_the_next() {
     let mut bare = profile(&[("/tokenizer.json", Value::Null)]).unwrap();
     assert_eq!(bare.replace(&profile(&[]).unwrap(), &[]), Ok(()));
     let mut next = profile(&[("/tokenizer.json/model/vocab/b", json!(2))]).unwrap();
@@ -274,7 +274,7 @@ fn only_a_version_without_a_tokenizer_inherits_sampling_defaults() {
 }
 
 #[test]
-fn quantized_and_hybrid_models_are_obstacles_until_ignored() {
+fn quantized_and_hybrid_models_are_not_reloaded_unless_the_check_is_ignored() {
     let (quantized, hybrid) = (Some(Check::Quantized), Some(Check::Hybrid));
     for (config, obstacle) in [
         (json!({"quantization_config": {"quant_method": "fp8"}}), quantized),

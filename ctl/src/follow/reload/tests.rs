@@ -15,13 +15,13 @@ const FAULTS: [FaultKind; 7] = [Down, Ignored, NoRoute, Rejected, Failed, Lost, 
 #[derive(Clone, Debug)]
 struct Engine {
     protocol: Protocol,
-    /// `None`: a mixture, or no adapter.
+    /// The version that the engine has. `None` stands for mixed weights, or for no adapter.
     has: Option<Target>,
     is_paused: bool,
     is_marked: bool,
-    /// Its prefix cache has entries of another adapter than the one that it has.
+    /// The prefix cache has entries of an adapter other than the loaded one.
     is_cache_stale: bool,
-    /// Numbers the errors that depend on the weights.
+    /// A counter that makes the errors that depend on the weights differ from each other.
     errors: u32,
 }
 
@@ -41,7 +41,8 @@ impl Engine {
         matches!(self.protocol, Protocol::Vllm | Protocol::Sglang)
     }
 
-    /// `acts`: a step that fails has had its effect all the same, if its fault allows that.
+    /// Performs a step, which fails with `fault`. With `acts`, a failed step still has its effect, if the kind of fault
+    /// allows that.
     fn perform(&mut self, step: Step, fault: Option<FaultKind>, acts: bool) -> Result<(), Fault> {
         let fault = fault.filter(|kind| {
             *kind != Occupied || (self.protocol == Protocol::SglangAdapter && matches!(step, Step::Load(_)))
@@ -127,7 +128,7 @@ impl Engine {
         );
     }
 
-    /// A new `follow` resumes an engine that is not marked, and then reloads it.
+    /// Checks that a new `follow` recovers the engine: it resumes an engine that is not marked, and then reloads it.
     fn check_recovery(&mut self) {
         self.is_paused &= self.is_marked;
         let reload = self.reload(true, 50, |_, _| (None, true));
@@ -171,13 +172,14 @@ fn any_sequence_of_faults_ends_with_a_known_version_or_out_of_service() {
             (FAULTS.get(below(spread)).copied(), below(2) == 0)
         });
         engine.check(&reload);
-        // Only the `follow` that disabled it can know of an engine that refused the mark.
+        // If the engine refused the mark, only the `follow` that disabled it knows that, so set the mark here.
         engine.is_marked |= reload.is_disabled();
         engine.check_recovery();
     }
 }
 
-/// The steps of a reload in which `fails` gives the fault of each, and the weights at its end.
+/// Runs a reload in which `fails` decides the fault of each step. Returns the steps, and the final state of the
+/// weights.
 fn run(
     protocol: Protocol,
     can_restore: bool,
@@ -235,7 +237,7 @@ fn failed_vllm_load_has_damaged_the_weights_unless_it_was_refused() {
 }
 
 #[test]
-fn vllm_adapter_is_taken_back_if_the_cache_cannot_be_reset() {
+fn vllm_adapter_is_rolled_back_if_the_cache_cannot_be_reset() {
     use {Step::*, Target::*};
     let replace = |target| [Unload(target), Load(target), Verify(target), ResetCache(target)];
     assert_eq!(
