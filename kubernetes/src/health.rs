@@ -18,7 +18,7 @@ use std::{
 };
 use tokio::{net::TcpListener, time::Instant};
 
-/// `/livez` fails when the main loop has not come round for this long.
+/// `/livez` fails when the main loop has not completed an iteration for this long.
 const MAX_SILENCE: Duration = Duration::from_secs(120);
 const LIMITS: http::Limits = http::Limits {
     connections: 64,
@@ -43,7 +43,7 @@ impl Health {
         }
     }
 
-    /// The main loop has come round, whatever its outcome.
+    /// Records that the main loop has completed an iteration, whatever its outcome.
     pub(crate) fn beat(&self) {
         *self.heartbeat.lock() = Instant::now();
     }
@@ -78,7 +78,7 @@ impl Health {
         response
     }
 
-    /// Returns only if it cannot listen.
+    /// Serves the probes and metrics. Returns only if it cannot listen.
     pub(crate) async fn serve(self: Arc<Self>, address: Option<SocketAddr>) -> anyhow::Result<()> {
         let Some(address) = address else {
             return std::future::pending().await;
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_process_is_live_while_its_loop_comes_round() {
+    async fn process_is_live_while_its_main_loop_keeps_running() {
         let health = Health::new();
         let probes = || ["/livez", "/readyz"].map(|path| health.respond(path).status().as_u16());
         assert_eq!(probes(), [200, 503]);

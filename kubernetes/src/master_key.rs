@@ -34,7 +34,7 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(client: Client, args: Args) -> anyhow::Result<()> {
     let copy = async || {
-        // Read each time, because a master that restarts reads its id again too.
+        // Read the id each time, because a master that restarts reads its id again too.
         let id =
             fs::read_to_string(&args.id_file).with_context(|| format!("cannot read {:?}", args.id_file))?;
         let id: u64 = id.trim().parse().context("--id-file holds no master id")?;
@@ -68,7 +68,7 @@ pub(crate) async fn run(client: Client, args: Args) -> anyhow::Result<()> {
     }
 }
 
-/// Names and contents.
+/// Returns the names and contents of this master's TLS files in the Secret.
 fn files(secret: &Secret, id: u64) -> Option<[(String, String); 3]> {
     let own = |extension: &str| {
         let name = format!("master-{id}.{extension}");
@@ -79,7 +79,8 @@ fn files(secret: &Secret, id: u64) -> Option<[(String, String); 3]> {
     Some([authority, own("key")?, own("crt")?])
 }
 
-/// The master reloads the files when they change, and ignores a key that does not match its certificate yet.
+/// Writes one file if its content has changed. The master reloads the files when they change, and ignores a key that
+/// does not match its certificate yet.
 fn write(dir: &Path, name: &str, content: &str) -> anyhow::Result<()> {
     if fs::read_to_string(dir.join(name)).is_ok_and(|old| old == content) {
         return Ok(());

@@ -14,15 +14,15 @@ use serde::{Deserialize, Serialize};
 /// The API group, and the default name of the driver.
 pub(crate) const GROUP: &str = "mooncake.distribution";
 pub(crate) const READY: &str = "Ready";
-/// The reasons of [`READY`] that are no fault.
+/// The reasons of the [`READY`] condition that do not indicate a problem.
 pub(crate) const STAGED: &str = "Staged";
 pub(crate) const STAGING: &str = "Staging";
 pub(crate) const WAITING_FOR_NODES: &str = "WaitingForNodes";
-/// Of a pin's name, and of the name part of a label key.
+/// The longest name of a pin, and the longest name part of a label key.
 const MAX_NAME_BYTES: usize = 63;
 const HASH_DIGITS: usize = 24;
 
-/// The spec stays untyped, so that one malformed object cannot fail the list of all.
+/// The spec stays untyped, so that one malformed Pin cannot make listing all Pins fail.
 pub(crate) type Pin = Object<serde_json::Value, Status>;
 
 pub(crate) fn resource() -> ApiResource {
@@ -82,12 +82,12 @@ pub(crate) struct Status {
     pub staged_nodes: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub applied: Option<Applied>,
-    /// Most recently applied first.
+    /// The versions that the masters keep, the most recently applied first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub versions: Vec<Kept>,
 }
 
-/// A version that the masters keep, and a source that meant it.
+/// A version that the masters keep, and a source that resolved to it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Kept {
@@ -102,25 +102,25 @@ pub(crate) struct Applied {
     pub generation: i64,
     pub source: String,
     pub model: String,
-    /// The hub commit or OCI digest that `source` meant.
+    /// The hub commit or OCI digest that `source` resolved to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub commit: Option<String>,
     /// While `model` is pending: the source of the version that pods still get.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub current_source: Option<String>,
-    /// Of the fields that decide the version. The source is listed again only when they change.
+    /// A digest of the fields that decide the version. The source is listed again only when they change.
     pub source_digest: String,
-    /// Of the settings as the masters report them. They differ after a restore.
+    /// A digest of the settings as the masters report them. It reveals that a restore has changed them.
     pub settings_digest: String,
 }
 
 impl Status {
-    /// `applied`, unless the masters no longer have the pin.
+    /// Returns `applied`, unless the masters no longer have the pin.
     pub(crate) fn in_effect(&self) -> Option<&Applied> {
         self.applied.as_ref().filter(|_| self.current_model.is_some())
     }
 
-    /// `versions`, and what a controller of an earlier release recorded instead.
+    /// Returns `versions`, plus the versions that a controller of an earlier release recorded in other fields.
     pub(crate) fn kept(&self) -> Vec<Kept> {
         let latest = self
             .applied
@@ -145,8 +145,8 @@ impl Status {
         all
     }
 
-    /// The version that a volume with this source gets. Of several, as after a `refresh`: the fallback, the current one,
-    /// or else the latest.
+    /// The version that a volume with this source gets. If several match, as after a `refresh`, it is the fallback, the
+    /// current one, or else the latest.
     pub(crate) fn model_of(&self, source: &str) -> Option<String> {
         let named = self.kept().into_iter().filter(|kept| kept.source == source);
         let models = named.map(|kept| kept.model);
@@ -183,7 +183,7 @@ pub(crate) fn cluster_name(pin: &Pin) -> String {
     }
 }
 
-/// The key of the label that Nodes with its current version get.
+/// The key of the label that Nodes with the Pin's current version get.
 pub(crate) fn node_label(pin: &Pin) -> String {
     format!("{}/{}", driver(pin), cluster_name(pin))
 }

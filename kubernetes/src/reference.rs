@@ -14,7 +14,7 @@ pub(crate) const TYPE_ATTRIBUTE: &str = "model.csi.modelpack.org/type";
 /// `REGISTRY/REPOSITORY[:TAG|@DIGEST]`.
 #[derive(Debug, PartialEq)]
 pub(crate) struct ModelReference {
-    /// As a Pin's source.
+    /// The reference, written as a Pin's source.
     pub source: String,
     parsed: Reference,
 }

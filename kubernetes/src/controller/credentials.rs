@@ -17,7 +17,7 @@ const LIFETIME_S: i64 = 365 * 86_400;
 const RENEW_BEFORE_S: i64 = LIFETIME_S / 3;
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// A digest of the authority and the host names that the certificate was issued with.
+/// The annotation with a digest of the authority and the host names that the certificate was issued with.
 const ISSUED_WITH: &str = "mooncake.distribution/issued-with";
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -26,7 +26,7 @@ pub(crate) enum Kind {
     Token,
 }
 
-/// Never returns.
+/// Keeps the generated Secrets up to date. Never returns.
 pub(crate) async fn maintain(client: &Client, args: &Args) {
     let secrets = Generated {
         api: Api::default_namespaced(client.clone()),
@@ -83,7 +83,7 @@ impl Generated<'_> {
             .await
     }
 
-    /// Writes `STEM.crt`, `STEM.key` and `ca.crt`, if they are due.
+    /// Writes `STEM.crt`, `STEM.key` and `ca.crt`, if the certificate is missing or due for renewal.
     async fn issue(
         &self,
         ca: &Secret,
@@ -113,7 +113,7 @@ impl Generated<'_> {
         self.write(secret, data).await.map(drop)
     }
 
-    /// One that does not exist has only a name.
+    /// Reads a generated Secret. If it does not exist, the result is an empty Secret with that name.
     async fn read(&self, suffix: &str) -> anyhow::Result<Secret> {
         let name = format!("{}-generated-{suffix}", self.args.release);
         let mut secret = self.api.get_opt(&name).await?.unwrap_or_default();

@@ -1,4 +1,5 @@
-//! Leader election with a Lease. Every write names the version that it read, and no process compares two clocks.
+//! Leader election with a Lease. Every write names the resource version that it read, and no process compares two
+//! clocks.
 
 use crate::health::Health;
 use k8s_openapi::{
@@ -20,9 +21,9 @@ pub(crate) struct Election {
     api: Api<Lease>,
     name: String,
     identity: String,
-    /// The lease as last read, and since when it has been like that.
+    /// The lease as last read, and since when it has been unchanged.
     seen: (LeaseSpec, Instant),
-    /// A standby is ready too, as long as it can read the lease.
+    /// The process's probes. A standby is ready too, as long as it can read the lease.
     health: Arc<Health>,
 }
 
@@ -77,7 +78,7 @@ impl Election {
         let _ = timeout(INTERVAL, release).await;
     }
 
-    /// Whether this process holds the lease now. `None`: unknown.
+    /// Tries to take or renew the lease. Returns whether this process holds it now, or `None` if that is unknown.
     async fn claim(&mut self) -> Option<bool> {
         self.health.beat();
         let result = self.try_claim().await;

@@ -33,12 +33,12 @@ use std::{fmt::Debug, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 use url::Url;
 
-/// The pause after a round is this multiple of its duration, within these bounds.
+/// The pause after a round is this multiple of its duration, but between [`MIN_PAUSE`] and [`MAX_PAUSE`].
 const PAUSE_FACTOR: u32 = 10;
 const MIN_PAUSE: Duration = Duration::from_millis(500);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The API server refuses an event with more than 1,024.
+/// The longest message. The API server refuses an event whose message exceeds 1,024 bytes.
 const MAX_MESSAGE_BYTES: usize = 1000;
 const API_PORT: u16 = 9003;
 
@@ -86,14 +86,14 @@ fn parse_master(text: &str) -> Result<(u64, String), String> {
     parsed.ok_or_else(|| "expected ID=HOST".into())
 }
 
-/// What the work needs besides the masters.
+/// What the controller's tasks need, other than the connection to the masters.
 #[derive(Clone)]
 struct Context {
     client: Client,
     args: Arc<Args>,
 }
 
-/// A standby reports zeros.
+/// The controller's metrics. A standby reports zeros.
 struct Metrics {
     leader: Gauge,
     masters_reachable: Gauge,
@@ -147,7 +147,7 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// Dropping the future cancels all work.
+/// Runs the controller's rounds while this process is the leader. Dropping the future cancels all work.
 async fn lead(ctx: &Context, metrics: &Metrics) {
     let (client, driver) = (&ctx.client, &ctx.args.driver);
     let (pins, watch_pins) = cache(client, pin::resource(), "", |_: &pin::Pin| true);
@@ -171,7 +171,8 @@ async fn lead(ctx: &Context, metrics: &Metrics) {
         let (mut connection, mut logged) = (None, None);
         loop {
             let started = Instant::now();
-            // A Pin's status must be no newer than the masters' pin, and the list of Nodes no older than their nodes.
+            // Read in this order, so that a Pin's status is no newer than the masters' pin, and the list of Nodes is no
+            // older than the masters' nodes.
             let mut pins = pins.state();
             let polled = poll(ctx, connection.take()).await;
             let nodes = nodes.state();
@@ -216,8 +217,8 @@ async fn lead(ctx: &Context, metrics: &Metrics) {
     }
 }
 
-/// The future keeps the store up to date with the objects that match the field selector and `is_relevant`, whose result must
-/// never change for one object.
+/// Returns a cache of the objects that match the field selector and `is_relevant`, and a future that keeps it up to
+/// date. The result of `is_relevant` must never change for one object.
 fn cache<K>(
     client: &Client,
     kind: ApiResource,
@@ -247,7 +248,8 @@ where
     (store, follow)
 }
 
-/// Without a connection it reads the Secrets first, so a failure picks up a new authority or token.
+/// Reads the fleet from the masters. Without a connection it reads the Secrets first, so a new authority or token is
+/// picked up after a failure.
 async fn poll(ctx: &Context, connection: Option<Arc<Masters>>) -> anyhow::Result<(Arc<Masters>, Fleet)> {
     let masters = match connection {
         Some(masters) => masters,
@@ -281,7 +283,8 @@ async fn connect(Context { client, args }: &Context) -> anyhow::Result<Masters> 
 }
 
 impl Context {
-    /// Best effort: a namespace that is being deleted, or whose quota is used up, takes no events.
+    /// Publishes a Kubernetes event. This is best effort: a namespace that is being deleted, or whose quota is used up,
+    /// takes no events.
     async fn event(&self, about: &ObjectReference, kind: EventType, reason: &str, text: &str) {
         let event = Event {
             type_: kind,
@@ -302,7 +305,7 @@ impl Context {
     }
 }
 
-/// One line of bounded length, for a condition or an event.
+/// Formats text as one line of bounded length, for a condition or an event.
 fn message(text: &str) -> String {
     let mut line = escape(&Vec::from_iter(text.split_whitespace()).join(" ")).into_owned();
     if let Some((end, _)) = line.char_indices().find(|(at, _)| *at >= MAX_MESSAGE_BYTES) {

@@ -28,9 +28,10 @@ use std::{
 };
 
 pub(crate) const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
-/// Tells the nodes of this Kubernetes cluster from others that joined the same masters. The chart sets it too.
+/// The label that distinguishes the nodes of this Kubernetes cluster from others that joined the same masters. The
+/// chart sets it too.
 const MARKER: &str = "mooncake.distribution/kubernetes";
-/// The chart's node ids are the Node's name and this.
+/// The chart makes a node's id from the Node's name and this suffix.
 const ID_SUFFIX: &str = ":50052";
 
 const WRITES: Limits = Limits {
@@ -40,7 +41,7 @@ const WRITES: Limits = Limits {
     rest: Duration::from_secs(2),
 };
 
-/// The value of a pin's label.
+/// The value of the label that a Node gets for each ready pin.
 pub(crate) const READY_LABEL: &str = "ready";
 
 pub(crate) type Node = Object<NodeSpec, NotUsed>;
@@ -73,7 +74,8 @@ pub(crate) struct Work {
 
 impl Work {
     pub(crate) fn new(ctx: &Context) -> Self {
-        // These two are wanted again after a success, and then only read.
+        // Label copies and removals are requested again after they have succeeded, and then change nothing, so repeat
+        // them only rarely.
         let resting = |seconds| Limits {
             rest: Duration::from_secs(seconds),
             ..WRITES
@@ -168,15 +170,16 @@ fn pin_labels(node: &Node, driver: &str, ready: &[String], known: &BTreeSet<Stri
     let list = Vec::from_iter(wanted).join(",");
     (!changes.is_empty() || list != old_list).then(|| {
         let list = Some(list).filter(|list| !list.is_empty());
-        // The list must not replace one that this process has not seen yet.
+        // Send the resource version, so that the patch cannot overwrite a list that this process has not seen yet.
         let version = node.resource_version();
         json!({"metadata": {"resourceVersion": version, "labels": changes, "annotations": {annotation: list}}})
     })
 }
 
-/// The labels to give the masters. If there are too many, those that pins select by come first, and then short keys.
+/// Returns the Node's labels to copy to the masters. If there are too many, those that pins select by come first, and
+/// then short keys.
 fn managed_labels(node: &Node, driver: &str, rack_label: &str, selected: &BTreeSet<&str>) -> Labels {
-    // A pin that selected by the label of a pin could make both flap.
+    // Do not copy the pins' own labels. A pin that selected by another pin's label could make both flap.
     let is_pin_label = |key: &str| {
         key.split_once('/')
             .is_some_and(|(prefix, _)| prefix == driver || prefix.ends_with(GROUP))
@@ -229,7 +232,8 @@ async fn copy(masters: Arc<Masters>, id: String, managed: Labels) -> anyhow::Res
     Ok(())
 }
 
-/// The disk is gone with the Node, so an only copy cannot hold up the removal. It is reported first.
+/// Removes a deleted Node's node from the masters. Its disk is gone, so a last copy does not block the removal, but is
+/// reported first.
 async fn remove(ctx: Context, masters: Arc<Masters>, name: String) -> anyhow::Result<()> {
     let id = node_id(&name);
     let node = NodeId(id.clone());
@@ -283,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_gets_the_labels_of_its_ready_pins_and_loses_only_ours() {
+    fn node_gets_labels_for_its_ready_pins_and_loses_only_the_controllers_labels() {
         let patch = |text: &str, list: &str, ready: &[&str]| {
             let mut node = node(text);
             node.annotations_mut().insert("d/labels".into(), list.into());
@@ -315,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn the_zone_is_the_rack_unless_the_node_has_one() {
+    fn zone_label_is_used_as_the_rack_unless_the_node_has_a_rack_label() {
         let managed = |text: &str| managed_labels(&node(text), "d", ZONE_LABEL, &BTreeSet::new());
         let zoned = format!("{ZONE_LABEL}=z {MARKER}=true");
         assert_eq!(
@@ -329,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_that_pins_select_by_survive_the_limits() {
+    fn labels_that_pins_select_by_are_kept_when_there_are_too_many() {
         let long = "k".repeat(300);
         for value in ["v".into(), "v".repeat(63)] {
             let many = String::from_iter((0..400).map(|key| format!("feature/{key}={value} ")));

@@ -33,7 +33,7 @@ pub(crate) struct Refusal {
 pub(crate) const UNAVAILABLE: &str = "Unavailable";
 pub(crate) const INVALID: &str = "InvalidSpec";
 pub(crate) const NOT_ALLOWED: &str = "SourceNotAllowed";
-/// Of `status.versions`. The masters keep up to 12, and each can have had several sources.
+/// The most entries in `status.versions`. The masters keep up to 12 versions, and each can have had several sources.
 const MAX_KEPT: usize = 32;
 
 impl Refusal {
@@ -55,11 +55,12 @@ impl std::error::Error for Refusal {}
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Request {
     pub body: PinRequest,
-    /// The spec's version, if the masters have it only from a backup.
+    /// The version to confirm. This is the spec's version, if the masters have it only from a restored backup.
     pub confirms: Option<ModelRef>,
-    /// To be resolved and added to `body`.
+    /// The name of the delta base, which has yet to be resolved and added to `body`.
     pub base: Option<String>,
-    /// The version that the masters have lost, and the source to send if the spec's no longer means that version.
+    /// The version that the masters have lost, and a source with its exact commit. That source is sent if the spec's
+    /// own now resolves to another version.
     pub lost: Option<(String, String)>,
     source: String,
     source_digest: String,
@@ -116,7 +117,8 @@ impl Policy<'_> {
         }
     }
 
-    /// Whether the masters must drop the pin: it is being deleted, or its namespace has lost the source in effect.
+    /// Whether the masters must drop the pin: it is being deleted, or its namespace may no longer use the source that
+    /// is in effect.
     pub(crate) fn is_withdrawn(self, pin: &Pin) -> bool {
         let mut sources = in_effect(pin)
             .into_iter()
@@ -125,7 +127,7 @@ impl Policy<'_> {
             || sources.any(|source| self.check_source(pin, source).is_err())
     }
 
-    /// The request that brings the masters' pin of this name in step, if it is not.
+    /// Returns the request that makes the masters' pin match this Pin, or `None` if it already does.
     pub(crate) fn plan(self, pin: &Pin, actual: Option<&PinDetails>) -> Result<Option<Request>, Refusal> {
         for field in ["minReady", "maxReloading"] {
             if let Some(Err(why)) = pin.spec.get(field).map(MinReady::deserialize) {
@@ -145,7 +147,8 @@ impl Policy<'_> {
             return Err(Refusal::new(INVALID, format!("weights: {why}")));
         }
         let namespace = pin::namespace(pin);
-        // Versions of one name are shared, and without checksums only a derived revision tells two sources apart.
+        // Restrict explicit names. All namespaces share the versions of one name, and without checksums only a derived
+        // revision tells two sources apart.
         let is_own_id = spec
             .model_id
             .as_ref()
@@ -187,7 +190,8 @@ impl Policy<'_> {
             applied.source_digest == source_digest
                 && applied.model == actual.pin.wanted().model_ref.to_string()
         });
-        // The spec names its own version, but not the good one to which a stopped rollout would return.
+        // The spec confirms a restored pin's own version, but not the good version to which a stopped rollout would
+        // return.
         let confirms = same_version
             .filter(|_| rollout.unconfirmed.is_some() && !spec.hold && !rollout.links_good_version)
             .map(|(_, actual)| actual.pin.wanted().model_ref.clone());
@@ -216,7 +220,8 @@ impl Policy<'_> {
                 };
             }
         }
-        // The masters have lost the version. That must not move the Pin to whatever its branch means now.
+        // If the masters have lost the version, request the same commit again, and not whatever its branch points to
+        // now.
         let lost =
             applied(pin).filter(|applied| applied.source_digest == source_digest && same_version.is_none());
         let lost = lost.and_then(|lost| {
@@ -234,7 +239,8 @@ impl Policy<'_> {
     }
 }
 
-/// Identifies the fields that select a version. The result is stored in the status, so its input must not change.
+/// Returns a digest of the fields that select a version. The result is stored in the status, so its input must not
+/// change.
 fn source_digest(spec: &Spec) -> String {
     let content = [
         ("source", json!(spec.source)),

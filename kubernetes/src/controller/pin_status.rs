@@ -27,7 +27,8 @@ pub(crate) fn status(
         (None, Some(actual)) => progress(actual, earlier_failure(pin, actual)),
         (None, None) => (UNAVAILABLE, "the masters do not have the pin yet".into()),
     };
-    // A pool at zero gets a node only once its pods exist, so nothing may wait for more than this.
+    // A pool that is scaled to zero gets a node only once its pods exist. So the Pin must count as ready, or nothing
+    // that waits for it would create them.
     let is_pool_at_zero = || {
         let selector = serde_json::from_value(pin.spec["nodeSelector"].clone());
         actual.is_none_or(|actual| actual.pin.nodes + actual.pin.unavailable_nodes == 0)
@@ -50,8 +51,8 @@ pub(crate) fn status(
     }
 }
 
-/// The versions that pods may mount: those that the masters keep, except those whose source is no longer allowed.
-/// If that is the current or the latest one, the whole pin is withdrawn instead.
+/// The versions that pods may mount: those that the masters keep, except those whose source is no longer allowed. If
+/// that applies to the current or the latest version, the whole pin is withdrawn instead.
 pub(crate) fn mountable(policy: Policy<'_>, pin: &Pin, actual: Option<&PinDetails>) -> Vec<Kept> {
     let Some((status, actual)) = pin
         .status
@@ -124,7 +125,8 @@ fn progress(actual: &PinDetails, earlier_failure: Option<&str>) -> (&'static str
     }
 }
 
-/// The Pin's status with new conditions about staging. Helm and Flux wait until, of those, only `Ready` is true.
+/// The Pin's status with new conditions about staging. Helm and Flux wait until `Ready` is the only one of them that is
+/// true.
 pub(crate) fn with_conditions(pin: &Pin, is_ready: bool, reason: &str, text: &str, now: &Time) -> Status {
     let old = pin.status.clone().unwrap_or_default();
     let is_stalled = [INVALID, NOT_ALLOWED].contains(&reason);

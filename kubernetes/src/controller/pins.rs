@@ -29,9 +29,9 @@ const WRITES: Limits = Limits {
     max_retry: Duration::from_secs(30),
     rest: Duration::from_secs(2),
 };
-/// Each retry asks the source again.
+/// The limits for applying Pins. Retries back off far, because each one contacts the source again.
 const APPLIES: Limits = Limits {
-    // The leader runs 8 listings at a time, and has other callers.
+    // The leader runs 8 listings at a time, so leave some for its other callers.
     concurrency: 6,
     timeout: mooncake_proto::LISTING_TIMEOUT.saturating_add(REQUEST_TIMEOUT.saturating_mul(6)),
     max_retry: Duration::from_secs(300),
@@ -83,7 +83,8 @@ impl Work {
             let refusal = match policy.plan(pin, actual) {
                 Ok(None) => None,
                 Err(refusal) => Some(refusal),
-                // The masters have lost it. Say so first, because listing the source again can take minutes.
+                // The masters have lost the pin. Report that in the status first, because listing the source again can
+                // take minutes.
                 Ok(Some(_)) if actual.is_none() && pin_plan::in_effect(pin).is_some() => None,
                 Ok(Some(request)) if request.needs_node() && !has_client => Some(Refusal::new(
                     WAITING_FOR_NODES,
@@ -124,7 +125,8 @@ impl Work {
         self.sweep();
     }
 
-    /// Tells new and edited Pins why nothing happens. The others keep their status, because their volumes still work.
+    /// While the masters are unreachable, reports that in the status of new and edited Pins. The others keep their
+    /// status, because their volumes still work.
     pub(crate) fn round_without_masters(&mut self, pins: &[Arc<Pin>], error: &str) {
         for pin in pins {
             if pin.status.as_ref().map(|status| status.observed_generation) != pin.metadata.generation {
@@ -151,7 +153,7 @@ impl Work {
         }
     }
 
-    /// Lets the object go once its pin and its Node labels have gone.
+    /// Removes the Pin's finalizer once its pin on the masters and its Node labels are gone.
     fn finalize(&mut self, pin: &Pin, actual: Option<&PinDetails>, nodes: &[Arc<Node>]) {
         let name = pin::cluster_name(pin);
         let label = pin::node_label(pin);
@@ -173,7 +175,8 @@ impl Work {
     }
 }
 
-/// What a failed apply means for the status. A conflict says only that the cache was behind.
+/// Converts a failed apply to the refusal that the status shows. A conflict gives none, because it only means that the
+/// cache was stale.
 fn refusal(error: &anyhow::Error) -> Option<Refusal> {
     match (error.downcast_ref::<Refusal>(), error.downcast_ref()) {
         (Some(refusal), _) => Some(refusal.clone()),
@@ -209,7 +212,8 @@ async fn apply(
                 }
             }
         }
-        // A request by commit would leave the masters without the name of the branch or tag.
+        // Fall back to the commit only if the source no longer resolves to the lost version. A request by commit would
+        // leave the masters without the name of the branch or tag.
         if let Some((model, at_commit)) = request.lost.take() {
             let mut trial = request.body.clone();
             trial.dry_run = true;
@@ -235,7 +239,7 @@ async fn apply(
         _ => Refusal::new("Refused", error),
     })?;
     tracing::info!(pin = applied.pin.name, outcome = ?applied.outcome, "applied");
-    // The status says that nodes are missing, for as long as they are.
+    // Missing nodes need no event, because the status reports them for as long as they are missing.
     for warning in applied
         .warnings
         .iter()
@@ -252,12 +256,13 @@ async fn apply(
     if let Some(change) = request.record(&mut pin, &actual) {
         notify(&ctx, &pin, EventType::Warning, "VersionChanged", &change).await;
     }
-    // The next round knows more: whether the pool is at zero, and which versions have gone.
+    // This status is provisional. The next round also knows whether the pool is scaled to zero, and which versions are
+    // gone.
     let status = pin_status::status(&pin, Some(&actual), None, |_| true, &now());
     report(ctx, pin, status).await
 }
 
-/// Fails if the object has changed since it was read.
+/// Writes the Pin's status. Fails if the object has changed since it was read.
 async fn report(ctx: Context, mut pin: Pin, status: Status) -> anyhow::Result<()> {
     let earlier = pin.status.as_ref().and_then(|earlier| earlier.condition(READY));
     let change = status.condition(READY).cloned().filter(|ready| {
@@ -279,7 +284,8 @@ async fn report(ctx: Context, mut pin: Pin, status: Status) -> anyhow::Result<()
         }
         anyhow::Ok(())
     };
-    // The round that sees the new status cancels this function, which must not lose the event.
+    // Use a separate task, because the round that sees the new status cancels this function, and the event must not be
+    // lost.
     tokio::spawn(tokio::time::timeout(WRITES.timeout, write)).await??
 }
 
@@ -288,7 +294,7 @@ async fn notify(ctx: &Context, pin: &Pin, kind: EventType, reason: &str, text: &
         .await;
 }
 
-/// Fails if the object has changed since it was read.
+/// Replaces the Pin's finalizers. Fails if the object has changed since it was read.
 async fn set_finalizers(ctx: &Context, pin: &Pin, finalizers: Vec<String>) -> anyhow::Result<Pin> {
     let patch = json!({"metadata": {"resourceVersion": pin.resource_version(), "finalizers": finalizers}});
     let api = pin::api(&ctx.client, pin::namespace(pin));

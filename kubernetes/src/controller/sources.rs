@@ -3,7 +3,7 @@
 use mooncake_proto::source::{Prefix, Scheme, Source, hub_name, may_climb};
 use std::str::FromStr;
 
-/// Allows a prefix in one namespace, or in all whose names start alike.
+/// Allows a source prefix in one namespace, or in all namespaces whose names start with a given text.
 #[derive(Clone, Debug)]
 pub(crate) struct Rule {
     namespace: String,
@@ -28,7 +28,7 @@ impl FromStr for Rule {
     }
 }
 
-/// Gives paths, and the hub's repositories, one spelling.
+/// Normalizes a source, so that paths and the hub's repositories each have one spelling.
 fn spelling(source: &str) -> String {
     let scheme = if source.starts_with('/') { "file://" } else { "" };
     hub_name(source).map_or(format!("{scheme}{source}"), |name| format!("hf://{name}"))
@@ -42,8 +42,8 @@ impl Rule {
         }
     }
 
-    /// The source must also continue the prefix as it is written. So `s3://b/x/` does not cover the object `x`, and
-    /// `https://host/get` covers no query.
+    /// Whether the rule allows this source. The source must also start with the prefix as it is written. So `s3://b/x/`
+    /// does not cover the object `x`, and `https://host/get` covers no query.
     fn covers(&self, source: &str) -> bool {
         let (own, other) = (spelling(&self.prefix), spelling(source));
         let ends: &[char] = match Scheme::of(source) {
@@ -62,7 +62,7 @@ impl Rule {
     }
 }
 
-/// The error names the allowed prefixes.
+/// Fails unless the namespace may use this source. The error names the allowed prefixes.
 pub(crate) fn check(rules: &[Rule], namespace: &str, source: &str) -> Result<(), String> {
     let rules = rules.iter().filter(|rule| rule.applies_to(namespace));
     if rules.clone().any(|rule| rule.covers(source)) {
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_namespace_stays_within_its_prefixes() {
+    fn namespace_may_use_only_sources_within_its_prefixes() {
         let rules = [
             "a=hf://org/name",
             "a=https://host",

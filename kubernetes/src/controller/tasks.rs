@@ -14,7 +14,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-/// The delay after a failure doubles from this.
+/// The delay after the first failure. It doubles with each further one.
 const FIRST_RETRY: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy)]
@@ -22,11 +22,11 @@ pub(crate) struct Limits {
     pub concurrency: usize,
     pub timeout: Duration,
     pub max_retry: Duration,
-    /// After a success, the same input is left alone for this long.
+    /// After a success, work with the same input is not repeated for this long.
     pub rest: Duration,
 }
 
-/// One kind of work, by subject.
+/// The tasks of one kind of work, with at most one for each subject, such as a Pin or a Node.
 pub(crate) struct Tasks {
     action: &'static str,
     limits: Limits,
@@ -50,7 +50,7 @@ impl Drop for Task {
 }
 
 impl Tasks {
-    /// `action` completes "cannot".
+    /// `action` follows the word "cannot" in error messages, such as "label the Node".
     pub(crate) fn new(action: &'static str, limits: Limits) -> Self {
         Self {
             action,
@@ -112,7 +112,7 @@ impl Tasks {
         task.error.as_ref()
     }
 
-    /// Ends a round: cancels and forgets the work that it did not want.
+    /// Ends a round: cancels and forgets the work that the round did not ask for.
     pub(crate) fn sweep(&mut self) {
         self.tasks.retain(|_, task| std::mem::take(&mut task.is_wanted));
     }
@@ -131,7 +131,8 @@ mod tests {
         rest: Duration::from_secs(10),
     };
 
-    /// The seconds at which work ends that takes `duration_s`, in 20 rounds of a second. `None`: not wanted.
+    /// Runs 20 rounds of one second, and returns the seconds at which work of `duration_s` ends. `input` gives each
+    /// round's input, or `None` if the round does not want the work.
     async fn ends(input: impl Fn(u64) -> Option<u64>, duration_s: u64, fails: bool) -> Vec<u64> {
         let (mut tasks, start) = (Tasks::new("test", LIMITS), Instant::now());
         let ends = Arc::new(Mutex::new(Vec::new()));
@@ -153,7 +154,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn work_rests_after_a_success_and_backs_off_after_a_failure() {
+    async fn work_pauses_after_a_success_and_backs_off_after_a_failure() {
         assert_eq!(ends(|_| Some(0), 0, false).await, [0, 11]);
         assert_eq!(ends(|_| Some(0), 0, true).await, [0, 2, 5, 10, 15]);
         assert_eq!(

@@ -23,7 +23,7 @@ use std::{
     time::Duration,
 };
 
-/// The pods that have a node and have not ended.
+/// The field selector for the pods that have a node and have not ended.
 pub(crate) const POD_FIELDS: &str = "spec.nodeName!=,status.phase!=Succeeded,status.phase!=Failed";
 
 const WRITES: Limits = Limits {
@@ -70,7 +70,7 @@ struct Claim<'a> {
 
 type InUse<'a> = BTreeMap<&'a ModelRef, BTreeSet<&'a NodeId>>;
 
-/// By namespace, and by the name of the Pin or `None` for the volumes that have a reference as their source.
+/// The pods' volumes by namespace and Pin name. The name is `None` for volumes that give a registry reference instead.
 type Claims<'a> = HashMap<(&'a str, Option<&'a str>), Vec<Claim<'a>>>;
 
 /// The Pin and the source that each of the pod's volumes names. A volume with a reference names no Pin.
@@ -88,7 +88,7 @@ pub(crate) fn volumes<'a>(
     })
 }
 
-/// The masters would ignore a node that they do not know.
+/// Collects the volumes of the pods on `known` nodes. The masters would ignore any other node.
 fn claims<'a>(pods: &'a [Arc<Pod>], driver: &'a str, known: impl Iterator<Item = &'a NodeId>) -> Claims<'a> {
     let known = HashMap::<_, _>::from_iter(known.map(|id| (id.as_str(), id)));
     let mut claims = HashMap::<_, Vec<_>>::new();
@@ -135,17 +135,19 @@ fn claims_on<'a>(pin: &'a Pin, claims: &Claims<'a>) -> Vec<Claim<'a>> {
         .collect()
 }
 
-/// A volume whose source is not kept counts as the current version, so its node is selected when that source arrives.
+/// Returns the nodes on which each version is in use. A volume whose source is not kept counts as using the current
+/// version, so its node is already selected when that source arrives.
 fn in_use<'a>(pin: &Pin, actual: &'a PinDetails, claims: &[Claim<'a>]) -> InUse<'a> {
     let kept = HashMap::<_, _>::from_iter(versions(actual).map(|model| (model.to_string(), model)));
     let named = |source: &str| kept.get(&pin.status.as_ref()?.model_of(source)?).copied();
-    // Without a count, the node of a running pod is selected anyway, and gets the current version back if it loses it.
+    // Without a count, a running pod's use of the current version need not be reported: its node is selected anyway,
+    // and gets that version back if it loses it.
     let has_count = actual.pin.settings.count.is_some();
     let is_other = |model: &ModelRef| *model != actual.pin.current.model_ref;
     let needed = claims.iter().filter(|claim| {
         claim.is_waiting || has_count || claim.source.as_deref().and_then(named).is_some_and(is_other)
     });
-    // Waiting pods come first, because they cannot do without.
+    // Waiting pods come first, because they cannot start without their version.
     let ranked = BTreeSet::from_iter(needed.map(|claim| {
         let model = claim.source.as_deref().and_then(named);
         (
@@ -229,7 +231,7 @@ mod tests {
         .unwrap()
     }
 
-    /// `REVISION NODE` for the Pin team/chat, which is updating from 1 to 2.
+    /// Returns each use as `REVISION NODE`, for the Pin team/chat, which is updating from revision 1 to 2.
     fn used(pods: Vec<Pod>, count: Option<u32>) -> Vec<String> {
         let (pin, mut actual) = updating();
         actual.pin.settings.count = count;
@@ -292,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_pods_survive_the_limit() {
+    fn waiting_pods_are_kept_when_the_uses_exceed_the_limit() {
         let running = (0..MAX_PIN_USES).map(|n| pod(&format!("n{n}"), "Running", json!({"pin": "chat"})));
         let used = used(
             running

@@ -10,7 +10,7 @@ use mooncake_proto::{
 };
 use std::collections::BTreeMap;
 
-/// The kubelet sets the attributes with this prefix, whatever the pod says.
+/// The kubelet sets the volume attributes with this prefix, and a pod cannot override them.
 const KUBELET_PREFIX: &str = "csi.storage.k8s.io/";
 
 /// What a pod asks for.
@@ -26,9 +26,9 @@ pub(crate) enum Wanted {
 pub(crate) struct PinVolume {
     pub namespace: String,
     pub name: String,
-    /// Names one of the versions that the Pin keeps.
+    /// The source that selects one of the versions that the Pin keeps.
     source: Option<String>,
-    /// The volume gets each later version too.
+    /// Whether the volume also gets the Pin's later versions.
     pub follows: bool,
 }
 
@@ -40,7 +40,8 @@ pub(crate) struct ReferenceVolume {
 }
 
 impl Wanted {
-    /// Only pods of `own_namespace`, which could mount the store anyway, may name a model.
+    /// Parses a volume's attributes. Only pods of `own_namespace`, which could mount the store anyway, may name a
+    /// model.
     pub(crate) fn parse(
         mut attributes: BTreeMap<String, String>,
         own_namespace: &str,
@@ -131,7 +132,7 @@ fn intact(version: &Entry) -> Result<&Entry, String> {
 }
 
 fn not_kept(source: &str, latest: &str) -> String {
-    // A query may hold a signature.
+    // Omit the queries from the message, because they may hold signatures.
     let [wanted, actual] = [source, latest].map(|url| cut(url.split('?').next().unwrap_or_default()));
     let actual = if wanted == actual {
         "another query".into()
@@ -180,9 +181,9 @@ impl PinVolume {
         }
     }
 
-    /// The kept version that the source names, or else the one that the node links for the Pin, or the reason to keep
-    /// waiting. The link must agree with the Pin's status, because it may lag behind an update or be left from an earlier
-    /// pin of this name.
+    /// Returns the kept version that the volume's source names, or else the one that the node links for the Pin. An
+    /// error is the reason to keep waiting. The link must agree with the Pin's status, because it may lag behind an
+    /// update or be left from an earlier pin of this name.
     pub(crate) fn choose<'a>(
         &self,
         pin: Option<&Pin>,
@@ -318,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_mounts_a_whole_subset_and_never_a_part() {
+    fn model_name_mounts_a_complete_subset_and_never_an_incomplete_part() {
         let mounted = |parts: [bool; 2]| {
             let commit = "c".repeat(40);
             let versions = [0, 1].map(|at| {
@@ -365,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn the_link_must_agree_with_the_status() {
+    fn nodes_link_is_mounted_only_if_it_agrees_with_the_pins_status() {
         let model = |revision: &str| format!("p/m@{revision} (f)");
         let mut pin = pin::tests::pin("team", "chat", json!({}));
         let ready = json!({"type": READY, "status": "False", "reason": "Staging", "message": "", "lastTransitionTime": "2026-01-01T00:00:00Z"});

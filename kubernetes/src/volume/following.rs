@@ -19,7 +19,7 @@ use std::{
 };
 
 const LEASE_PREFIX: &str = "follow.";
-/// Holds the namespace and name of the volume's Pin, for a driver that has restarted.
+/// The file that holds the namespace and name of the volume's Pin, for a driver that has restarted.
 const PIN_FILE: &str = ".mooncake/pin";
 const CURRENT: &str = "current";
 
@@ -28,11 +28,11 @@ pub(crate) struct Following {
     pub target: Target,
     pub namespace: String,
     pub name: String,
-    /// As its pod sees it.
+    /// The volume's own catalog, as its pod sees it.
     pub catalog: NodeCatalog,
 }
 
-/// Starts the id of each of the volume's leases.
+/// Returns the prefix of the ids of the volume's leases.
 fn lease_prefix(target: &Target) -> String {
     format!("{LEASE_PREFIX}{}.", target.id())
 }
@@ -43,7 +43,7 @@ fn lease_id(target: &Target, version: &Path) -> String {
 }
 
 impl Mounts {
-    /// Does nothing if the volume is mounted.
+    /// Mounts a volume that follows its Pin. Does nothing if it is already mounted.
     pub(crate) fn mount_following(
         &self,
         target: &Target,
@@ -59,7 +59,7 @@ impl Mounts {
             MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC,
         );
         let fill = || {
-            // First, so that `following` finds the volume if this call is cut off.
+            // Take the lease first, so that `following` finds the volume if this call is interrupted.
             self.lease(target, &lease_id(target, &version.path), &version.path)?;
             mount("mooncake", &path, "tmpfs", flags, Some(c"size=4m,mode=755"))?;
             fs::create_dir(path.join(".mooncake"))?;
@@ -69,7 +69,7 @@ impl Mounts {
         fill().inspect_err(|_| drop(self.unmount_following(target)))
     }
 
-    /// Mounts the version, and then makes it the pin's in the volume's catalog.
+    /// Mounts the version, and then makes it the pin's current version in the volume's catalog.
     pub(crate) fn advance(&self, target: &Target, cluster_name: &str, version: &Entry) -> io::Result<()> {
         // The pod may have gone since the volume was listed.
         if !target.is_mounted()? {
@@ -90,7 +90,7 @@ impl Mounts {
         write_catalog(target, &catalog)
     }
 
-    /// Passes on what the pin's engines wait for.
+    /// Copies the pin's reload gate, which says what its engines must wait for, into the volume's catalog.
     pub(crate) fn set_reload_gate(&self, target: &Target, gate: Option<ReloadGate>) -> io::Result<()> {
         if !target.is_mounted()? {
             return Ok(());
@@ -100,7 +100,7 @@ impl Mounts {
         write_catalog(target, &catalog)
     }
 
-    /// Also replaces the mount of a directory that the node has staged again.
+    /// Mounts a version inside the volume. If the node has staged the version again, this replaces the stale mount.
     fn mount_version(&self, target: &Target, version: &Path) -> io::Result<()> {
         let point = target.path().join(version);
         let identity = |path: &Path| fs::symlink_metadata(path).map(|found| (found.dev(), found.ino()));
@@ -127,7 +127,7 @@ impl Mounts {
         own.try_for_each(|id| leases.release(&id))
     }
 
-    /// Lists these volumes, and removes from each the versions that are neither current nor in use.
+    /// Lists the volumes that follow a Pin, and removes from each the versions that are neither current nor in use.
     pub(crate) fn following(&self) -> io::Result<Vec<Following>> {
         let all = Leases::of(&self.root).list()?;
         let mut volumes = BTreeMap::<_, Vec<_>>::new();
@@ -148,7 +148,7 @@ impl Mounts {
         {
             let pin = fs::read_to_string(target.path().join(PIN_FILE)).unwrap_or_default();
             let Some((namespace, name)) = pin.split_once('/') else {
-                // After a reboot, or a call that was cut off.
+                // The volume has leases but is not fully mounted, as after a reboot or an interrupted call.
                 self.unmount_following(&target)?;
                 continue;
             };
@@ -168,7 +168,8 @@ impl Mounts {
         Ok(following)
     }
 
-    /// `mooncakectl follow` locks the version that its engine has, and has the node lease it.
+    /// Keeps a version mounted if it is current or in use, and otherwise removes it from the volume. `mooncakectl
+    /// follow` marks its engine's version as in use by locking it, and by having the node lease it.
     fn review(&self, target: &Target, lease: &str, version: &PathBuf, is_loaded: bool) -> io::Result<()> {
         let (mut catalog, point) = (own_catalog(target), target.path().join(version));
         let is_current = catalog

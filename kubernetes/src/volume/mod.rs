@@ -45,9 +45,10 @@ use tonic::{Code, Request, Response, Status};
 
 /// A volume's first call fails this soon, so that the pod gets an event that says what it waits for.
 const FIRST_WAIT: Duration = Duration::from_secs(3);
-/// Later calls last almost until the kubelet's timeout of 2 minutes, because each failure doubles its pause.
+/// Later calls last almost until the kubelet's timeout of 2 minutes, because each failure doubles the kubelet's pause
+/// before the next call.
 const LONG_WAIT: Duration = Duration::from_secs(110);
-/// Longer than a call and the kubelet's longest pause.
+/// How long a waiting volume is remembered. This exceeds one call plus the kubelet's longest pause.
 const WAITER_MEMORY: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
@@ -76,7 +77,8 @@ struct Driver {
     client: kube::Client,
     args: Args,
     queue: MountQueue,
-    /// When each waiting volume last called, by lease, and the file that tells the client of its model.
+    /// The waiting volumes by lease id: when each last called, and the open file that tells the node's client which
+    /// model it awaits.
     waiters: parking_lot::Mutex<HashMap<String, (Instant, Option<fs::File>)>>,
     health: Arc<Health>,
     mounted: Gauge,
@@ -126,7 +128,8 @@ pub(crate) async fn run(
 }
 
 impl Driver {
-    /// The driver counts as alive even if the store hangs. A restart would not help, and it could unmount nothing meanwhile.
+    /// Periodically checks the mounts and leases. The driver counts as alive even if the store hangs. A restart would
+    /// not help, and it could unmount nothing meanwhile.
     async fn maintain(&self) {
         loop {
             let mut check = std::pin::pin!(self.queue.run(Mounts::maintain));
@@ -175,7 +178,8 @@ impl Driver {
         result
     }
 
-    /// The Pin is read only when the node's link has moved, and decides as it does for a new volume.
+    /// Moves a following volume to the node's linked version. The Pin is read only when that link has moved, and the
+    /// version is then chosen as for a new volume.
     async fn advance(&self, volume: Following, catalog: &NodeCatalog) -> anyhow::Result<()> {
         let Following {
             target,
@@ -190,7 +194,7 @@ impl Driver {
         else {
             return Ok(());
         };
-        // Before the version, or an engine would reload without waiting.
+        // Update the reload gate before the version, or an engine would reload without waiting.
         let gate = catalog.reload_gate(&cluster_name).cloned();
         if gate.as_ref() != own.reload_gate(&cluster_name) {
             let target = target.clone();
@@ -217,7 +221,7 @@ impl Driver {
         Ok(())
     }
 
-    /// The error says what the volume still waits for.
+    /// Waits for the volume's version, and mounts it. An error says what the volume still waits for.
     async fn mount_when_ready(
         &self,
         target: &Target,
@@ -302,7 +306,8 @@ impl Driver {
                         watched.apply_watcher_event(&event);
                         unlisted.take_if(|_| matches!(event, watcher::Event::InitDone));
                     }
-                    // A watch that resumes does not repeat an object that has not changed.
+                    // After the first complete listing, a watch error must not invalidate the cache, because a resumed
+                    // watch does not resend unchanged objects.
                     Err(error) => unlisted = unlisted.and(Some(error.to_string())),
                 },
                 () = sleep(POLL_INTERVAL) => {}
@@ -349,7 +354,8 @@ impl csi::node_server::Node for Driver {
             return Ok(Response::new(Empty {}));
         }
         // After a final error the kubelet deletes the mount point and its record, and the pod can be deleted without a
-        // delay. But if an earlier call was cut off, a restarted kubelet needs that record to ever finish with the pod.
+        // delay. But if an earlier call was interrupted, a restarted kubelet needs that record to ever finish with the
+        // pod.
         let fail =
             |code, reason: &str| Status::new(if is_new { code } else { Code::Unavailable }, escape(reason));
         let wanted = Wanted::parse(request.volume_context, self.client.default_namespace());
@@ -366,7 +372,7 @@ impl csi::node_server::Node for Driver {
                     .await
                     .ok()
             }
-            // The controller reports these.
+            // For these volumes, the controller tells the masters what the pod waits for.
             Wanted::Pin(_) | Wanted::Reference(_) => None,
         };
         let earlier_call = self

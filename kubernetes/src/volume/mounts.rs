@@ -20,11 +20,12 @@ use std::{
 
 const LEASE_PREFIX: &str = "pod.";
 const MOUNT_DIR: &str = "mount";
-/// Exists beside the mount point while its mount is being replaced, so that an interrupted replacement is finished.
+/// A marker file that exists beside the mount point while its mount is being replaced, so that an interrupted
+/// replacement is finished.
 const REMOUNTING: &str = "remounting";
 
 pub(crate) struct Mounts {
-    /// The store.
+    /// The root of the node's store.
     pub root: PathBuf,
     /// The kubelet's directory of pods.
     pub pods: PathBuf,
@@ -39,7 +40,8 @@ pub(crate) struct Target {
 }
 
 impl Mounts {
-    /// Accepts only the paths that the kubelet uses, so that a lease's id leads back to its mount.
+    /// Parses a volume's target path. It accepts only the paths that the kubelet uses, so that a lease's id identifies
+    /// its mount.
     pub(crate) fn target(&self, path: &str) -> Result<Target, String> {
         let mut parts = Path::new(path).strip_prefix(&self.pods).into_iter().flatten();
         let (pod, volume) = (parts.next(), parts.nth(2));
@@ -65,7 +67,7 @@ impl Mounts {
         })
     }
 
-    /// Does nothing if the volume is mounted, whatever its version.
+    /// Mounts the version on the volume. Does nothing if the volume is already mounted, whatever its version.
     pub(crate) fn mount(&self, target: &Target, version: &Path) -> io::Result<()> {
         if target.is_mounted()? {
             return Ok(());
@@ -74,7 +76,8 @@ impl Mounts {
             .lease(target, &target.lease, version)
             .and_then(|tree| attach(&tree, &target.path()));
         if mounted.is_err() {
-            // The kubelet may never call again. What this misses, `maintain` finds.
+            // Release the lease now, because the kubelet may never call again. If this fails, `maintain` releases it
+            // later.
             let _ = Leases::of(&self.root).release(&target.lease);
         }
         mounted
@@ -92,14 +95,15 @@ impl Mounts {
         Ok(tree)
     }
 
-    /// A mount keeps showing a directory that was removed, also after the node has staged the version again.
+    /// Renews the mount if the version's directory has been replaced. A mount keeps showing a removed directory, even
+    /// after the node has staged the version again.
     fn follow_replacement(&self, target: &Target, version: &Path) -> io::Result<()> {
         let path = target.dir.join(MOUNT_DIR);
         let identity = |path: &Path| fs::symlink_metadata(path).map(|found| (found.dev(), found.ino()));
         if identity(&self.root.join(version))? != identity(&path)? {
             let tree = self.lease(target, &target.lease, version)?;
             fs::write(target.dir.join(REMOUNTING), "")?;
-            // Nothing can be mounted on top of a removed directory.
+            // Unmount first, because nothing can be mounted on top of a removed directory.
             unmount(&path, UnmountFlags::NOFOLLOW | UnmountFlags::DETACH)?;
             attach(&tree, &path)?;
             fs::remove_file(target.dir.join(REMOUNTING))?;
@@ -207,7 +211,8 @@ pub(crate) fn attach(tree: &OwnedFd, point: &Path) -> io::Result<()> {
     )?)
 }
 
-/// Unlike a comparison of device numbers, this also detects a bind mount within one file system.
+/// Whether `point`, which is relative to `dir`, is a mount point. Unlike a comparison of device numbers, this also
+/// detects a bind mount within one file system.
 pub(crate) fn is_mounted_below(dir: &Path, point: &Path) -> io::Result<bool> {
     let dir = match File::open(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
@@ -235,7 +240,8 @@ fn restrict(tree: &OwnedFd) -> io::Result<()> {
         propagation: 0,
         userns_fd: 0,
     };
-    // SAFETY: the descriptor is open, the path is a C string, and the kernel reads `attributes` only up to its size.
+    // SAFETY: `tree` is borrowed, so its descriptor stays open, and the path is a static C string. `attributes` is a
+    // local that outlives the call, and the kernel only reads it, up to the size that is passed.
     let result = unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
@@ -261,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_kubelets_paths_are_targets() {
+    fn only_paths_that_the_kubelet_uses_are_accepted_as_targets() {
         let (root, pods) = (PathBuf::new(), "/k/pods".into());
         let mounts = Mounts { root, pods };
         let target = mounts.target("/k/pods/u-1/volumes/kubernetes.io~csi/model/mount");
@@ -296,7 +302,7 @@ mod tests {
         assert_eq!(mounts.maintain().unwrap(), 0);
         assert!(leases.list().unwrap().into_keys().eq(["backup"]));
 
-        // A remount that was interrupted, and fails again.
+        // Imitate a remount that was interrupted, and that fails again.
         leases.acquire("pod.a.x", Path::new("m/v")).unwrap();
         let volume = mounts.volume("a", "x").unwrap();
         fs::write(volume.dir.join(REMOUNTING), "").unwrap();

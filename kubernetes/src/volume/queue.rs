@@ -9,7 +9,7 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct MountQueue {
     pub mounts: Arc<Mounts>,
-    /// Fair, so an unmount does not overtake a mount whose caller has given up.
+    /// This lock is fair, so an unmount does not overtake a mount whose caller has given up.
     lock: Arc<Mutex<()>>,
 }
 
@@ -21,7 +21,7 @@ impl MountQueue {
         }
     }
 
-    /// Once `change` has begun, it runs to its end, even if this future is dropped.
+    /// Runs `change` after all earlier ones. Once it has begun, it runs to its end, even if this future is dropped.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         change: impl FnOnce(&Mounts) -> io::Result<T> + Send + 'static,
@@ -30,8 +30,8 @@ impl MountQueue {
         spawn_blocking(move || (change(&mounts), guard).0).await?
     }
 
-    /// Succeeds even if the store hangs. A change that it then overtakes fails, because its mount point is gone, and
-    /// [`Mounts::maintain`] or [`Mounts::following`] releases the leases later.
+    /// Unmounts a volume, even if the store hangs. A change that the unmount then overtakes fails, because its mount
+    /// point is gone, and [`Mounts::maintain`] or [`Mounts::following`] releases the leases later.
     pub(crate) async fn unmount(&self, target: Target) -> io::Result<()> {
         let (guard, volume) = (timeout(STORE_TIMEOUT, self.lock.lock()).await, target.clone());
         spawn_blocking(move || volume.remove()).await??;
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_volume_is_removed_while_a_change_hangs_and_its_lease_afterwards() {
+    async fn volume_is_removed_while_a_change_hangs_and_its_lease_is_released_later() {
         let dir = tempfile::tempdir().unwrap();
         let (queue, volume) = with_volume(dir.path());
         for path in [".mooncake", "m/v"] {

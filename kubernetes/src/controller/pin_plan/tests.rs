@@ -62,7 +62,8 @@ fn update(pin: Pin, actual: &mut PinDetails, source: &str, revision: &str) -> Pi
     pin
 }
 
-/// From revision 1 of hf://org/m to revision 2 of hf://org/new.
+/// Returns a Pin and its pin on the masters, which is updating from revision 1 of hf://org/m to revision 2 of
+/// hf://org/new.
 pub(crate) fn updating() -> (Pin, PinDetails) {
     let (pin, mut actual) = settled();
     (update(pin, &mut actual, "hf://org/new", "2"), actual)
@@ -93,7 +94,7 @@ fn only_a_change_of_the_content_lists_the_source_again() {
 }
 
 #[test]
-fn a_restore_of_the_masters_is_corrected() {
+fn pin_is_applied_again_after_a_restore_of_the_masters() {
     let (pin, mut other_settings) = settled();
     other_settings.pin.settings.keep = Some(9);
     for (actual, lists) in [
@@ -148,7 +149,7 @@ fn another_owners_pin_is_neither_changed_nor_shown() {
 }
 
 #[test]
-fn a_namespace_that_loses_a_source_loses_the_pin() {
+fn pin_is_withdrawn_when_its_namespace_may_no_longer_use_the_source() {
     let (pin, _) = settled();
     let is_withdrawn = |namespace| {
         Policy {
@@ -194,7 +195,7 @@ fn every_form_of_a_hub_source_is_pinned_by_its_commit() {
 }
 
 #[test]
-fn a_lost_pin_returns_with_its_commit() {
+fn pin_that_the_masters_lost_is_recreated_with_its_commit() {
     let commit = "c".repeat(40);
     for (source, path) in [
         ("hf://org/m", ""),
@@ -233,7 +234,7 @@ fn every_kept_version_is_listed_while_its_source_is_allowed() {
 
     assert_eq!(listed(&actual, "team=hf://org/newest"), "newest m");
 
-    // The update that was ahead has switched.
+    // The earlier of the queued updates has become current.
     let first = std::mem::replace(&mut actual.pin.current, actual.rollout.ahead.take().unwrap());
     let applied = status(&pin, Some(&actual), None, &at(3)).applied.unwrap();
     assert_eq!(applied.current_source.unwrap(), "hf://org/new");
@@ -334,7 +335,7 @@ fn hold_and_min_ready_are_sent_only_where_they_matter() {
 }
 
 #[test]
-fn a_pin_that_waits_for_nodes_is_ready_only_if_its_pool_is_at_zero() {
+fn pin_that_waits_for_nodes_is_ready_only_if_its_pool_is_scaled_to_zero() {
     let (by_name, mut actual) = settled();
     let pool = edited(by_name.clone(), "nodeSelector", json!({"pool": "a"}));
     (actual.pin.status, actual.pin.nodes) = (PinStatus::WaitingForNodes, 0);
@@ -360,7 +361,7 @@ fn a_pin_that_waits_for_nodes_is_ready_only_if_its_pool_is_at_zero() {
 }
 
 #[test]
-fn a_failure_shows_during_its_retries_and_min_ready_can_do_without_the_node() {
+fn failure_is_shown_during_retries_and_min_ready_tolerates_the_failed_node() {
     let (mut pin, mut actual) = settled();
     let mut reason = |actual: &PinDetails| {
         let status = status(&pin, Some(actual), None, &at(2));
@@ -379,7 +380,7 @@ fn a_failure_shows_during_its_retries_and_min_ready_can_do_without_the_node() {
 }
 
 #[test]
-fn engines_have_their_own_conditions_and_leave_ready_alone() {
+fn engines_have_their_own_conditions_and_do_not_affect_ready() {
     let (mut pin, mut actual) = settled();
     let without_engines = pin.status.clone().unwrap();
     let round = |pin: &Pin, actual: &PinDetails, now| {
@@ -411,7 +412,7 @@ fn engines_have_their_own_conditions_and_leave_ready_alone() {
         );
         assert_eq!(new.conditions[..3], without_engines.conditions);
 
-        // Neither the next round nor the response to an apply changes them.
+        // Neither the next round nor the response to an apply changes the engines' conditions.
         pin.status = Some(new.clone());
         assert_eq!(round(&pin, &actual, at(3)), new);
         assert_eq!(status(&pin, Some(&on_masters("1")), None, &at(3)), new);
@@ -427,7 +428,7 @@ fn volumes_get_the_good_version_while_it_is_linked_and_allowed() {
     actual.rollout.good_version = Some(actual.pin.current.model_ref.clone());
     let mut status = pin.status.clone().unwrap();
     status.current_model = Some(bad.clone());
-    // As after a refresh, one source means both versions.
+    // As after a refresh, one source refers to both versions.
     for kept in &mut status.versions {
         kept.source = "main".into();
     }
