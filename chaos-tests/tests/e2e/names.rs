@@ -217,8 +217,7 @@ async fn a_failed_distribution_moves_no_name_and_a_node_keeps_its_names_without_
 }
 
 #[tokio::test]
-async fn name_of_a_failed_job_moves_with_its_retry_but_not_with_another_tag() -> Result<()>
-{
+async fn name_of_a_failed_job_moves_with_its_retry_but_not_with_another_tag() -> Result<()> {
     let hubs = Hubs::start(1, &["--max-store-size=5MiB"]).await?;
     let (fleet, old) = (&hubs.fleet, hubs.push("main", MODEL));
     fleet.ok("distribute hf://Org/m --all --watch").await?;
