@@ -545,7 +545,7 @@ async fn object(
             "this model's id is outside the token's scope",
         );
     }
-    let Some(artifact) = http.store.find(&model) else {
+    let Some(local_copy) = http.store.find(&model) else {
         return problem(
             ProblemCode::ModelNotFound,
             format!("this node holds nothing of {model}"),
@@ -563,7 +563,7 @@ async fn object(
             .insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         return busy;
     };
-    let (copy, id) = (artifact.clone(), key.clone());
+    let (copy, id) = (local_copy.clone(), key.clone());
     let find = move || {
         copy.note_use();
         (copy.object(&id), permit)
@@ -581,7 +581,7 @@ async fn object(
     };
     // Scoped tokens get only published objects, because until the seal the bytes may come from a source that the token
     // must not read.
-    if !object.held || (caller.scope.is_some() && !artifact.is_published()) {
+    if !object.held || (caller.scope.is_some() && !local_copy.is_published()) {
         return problem(
             ProblemCode::ObjectNotFound,
             format!(
@@ -598,7 +598,7 @@ async fn object(
     http.access_log.record(&caller, connection.peer, download);
     let len = object.range.end - object.range.start;
     let reader = Reader {
-        artifact,
+        copy: local_copy,
         blocks: object.blocks,
         range: object.range,
         _permit: permit,
@@ -624,7 +624,7 @@ async fn object(
 
 /// Reads an object block by block.
 struct Reader {
-    artifact: Arc<LocalCopy>,
+    copy: Arc<LocalCopy>,
     blocks: std::ops::Range<u32>,
     /// The object's byte range within its file.
     range: std::ops::Range<u64>,
@@ -636,12 +636,8 @@ impl Reader {
         let Some(block) = self.blocks.next() else {
             return Ok(None);
         };
-        let bytes = Bytes::from(self.artifact.read_verified(block)?);
-        let offset = self
-            .artifact
-            .blocks()
-            .locate(block)
-            .map_or(0, |range| range.offset);
+        let bytes = Bytes::from(self.copy.read_verified(block)?);
+        let offset = self.copy.blocks().locate(block).map_or(0, |range| range.offset);
         let within = |at: u64| at.saturating_sub(offset).min(bytes.len() as u64) as usize;
         Ok(Some(
             bytes.slice(within(self.range.start)..within(self.range.end)),

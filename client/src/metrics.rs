@@ -194,11 +194,11 @@ pub(crate) fn render(
         damaged,
     );
 
-    let artifacts = Family::<StateLabel, Gauge>::default();
+    let copies = Family::<StateLabel, Gauge>::default();
     let mut verified = 0;
-    let count = |state| artifacts.get_or_create(&StateLabel { state }).inc();
+    let count = |state| copies.get_or_create(&StateLabel { state }).inc();
     for state in ["partial", "whole", "staged"] {
-        artifacts.get_or_create(&StateLabel { state }).set(0);
+        copies.get_or_create(&StateLabel { state }).set(0);
     }
     for holding in sources.store.holdings() {
         verified += holding.verified_bytes;
@@ -207,7 +207,7 @@ pub(crate) fn render(
     registry.register(
         "artifacts",
         "Model versions on this node, by state",
-        artifacts.clone(),
+        copies.clone(),
     );
     let plain = |registry: &mut Registry, name: &str, help: &str, unit: Option<Unit>, value: u64| {
         let gauge_metric = Gauge::<i64>::default();

@@ -137,9 +137,9 @@ impl Node {
         }
         let store = self.store.clone();
         let flush = tokio::task::spawn_blocking(move || {
-            for artifact in store.holdings().iter().filter_map(|h| store.find(&h.model)) {
-                if let Err(error) = artifact.flush() {
-                    tracing::warn!(model = %artifact.model(), %error, "not everything verified could be journaled");
+            for copy in store.holdings().iter().filter_map(|h| store.find(&h.model)) {
+                if let Err(error) = copy.flush() {
+                    tracing::warn!(model = %copy.model(), %error, "not everything verified could be journaled");
                 }
             }
         });

@@ -105,8 +105,8 @@ impl Policy {
     /// Replaces the policy with one from the leader. It takes effect immediately, without waiting for the disk.
     pub(crate) fn replace(&self, mut policy: pb::Policy, store: &Store) {
         if let Some(earlier) = self.current().filter(|_| policy.has_names) {
-            let artifacts = store.artifacts();
-            let models = artifacts.iter().filter(|a| a.is_published()).map(|a| a.model());
+            let copies = store.copies();
+            let models = copies.iter().filter(|a| a.is_published()).map(|a| a.model());
             names::keep_forgotten(&mut policy.repositories, &earlier.repositories, models);
         }
         if let Some(earlier) = self.current() {

@@ -56,52 +56,45 @@ impl Scrubber {
     }
 
     fn check_suspects(&self) {
-        for artifact in self.until_stopped(self.store.artifacts()) {
-            self.store.suspect_clones(&artifact);
-            if let Err(error) = artifact.check_suspects() {
-                tracing::warn!(model = %artifact.model(), %error, "cannot check a reported block");
+        for copy in self.until_stopped(self.store.copies()) {
+            self.store.suspect_clones(&copy);
+            if let Err(error) = copy.check_suspects() {
+                tracing::warn!(model = %copy.model(), %error, "cannot check a reported block");
             }
         }
     }
 
     fn sweep(&self) {
-        let samples = self.sampler.next(self.store.artifacts(), SWEEP_FILES);
-        for (artifact, files) in self.until_stopped(samples) {
+        let samples = self.sampler.next(self.store.copies(), SWEEP_FILES);
+        for (copy, files) in self.until_stopped(samples) {
             if self.rate != Some(0)
-                && let Err(error) = self.store.start_check(artifact.model(), files, Depth::Changed)
+                && let Err(error) = self.store.start_check(copy.model(), files, Depth::Changed)
             {
-                tracing::warn!(model = %artifact.model(), %error, "cannot check a published model");
+                tracing::warn!(model = %copy.model(), %error, "cannot check a published model");
             }
         }
     }
 
     fn scrub(&self) {
-        let mut artifacts = self.store.artifacts();
-        artifacts.retain(|artifact| artifact.is_published() && self.rate != Some(0));
-        let store_bytes = artifacts
-            .iter()
-            .map(|artifact| artifact.manifest().total_size_bytes)
-            .sum();
+        let mut copies = self.store.copies();
+        copies.retain(|copy| copy.is_published() && self.rate != Some(0));
+        let store_bytes = copies.iter().map(|copy| copy.manifest().total_size_bytes).sum();
         let rate = self.rate.unwrap_or_else(|| auto_rate(store_bytes, self.interval));
-        artifacts.sort_by_cached_key(|artifact| artifact.last_reread());
-        for artifact in self.until_stopped(artifacts) {
-            if !artifact
-                .last_reread()
-                .elapsed()
-                .is_ok_and(|age| age < self.interval)
-            {
-                self.reread(&artifact, rate);
+        copies.sort_by_cached_key(|copy| copy.last_reread());
+        for copy in self.until_stopped(copies) {
+            if !copy.last_reread().elapsed().is_ok_and(|age| age < self.interval) {
+                self.reread(&copy, rate);
             }
         }
     }
 
     /// Rereads a copy at the given rate. If a block is bad, the store reads the whole copy at full speed, because
     /// damage tends to cluster.
-    fn reread(&self, artifact: &Arc<LocalCopy>, bytes_per_second: u64) {
+    fn reread(&self, copy: &Arc<LocalCopy>, bytes_per_second: u64) {
         let (began, mut last_read) = (SystemTime::now(), Instant::now());
-        let is_wanted = || !self.stop.is_cancelled() && artifact.closed().is_none();
+        let is_wanted = || !self.stop.is_cancelled() && copy.closed().is_none();
         let read = |block| {
-            let bytes = artifact.blocks().locate(block)?.len;
+            let bytes = copy.blocks().locate(block)?.len;
             let due = last_read + Duration::from_secs_f64(f64::from(bytes) / bytes_per_second as f64);
             while let Some(left) = due.checked_duration_since(Instant::now())
                 && is_wanted()
@@ -109,11 +102,12 @@ impl Scrubber {
                 std::thread::sleep(left.min(SLEEP_STEP));
             }
             last_read = is_wanted().then(Instant::now)?;
-            let warn = |error: &_| tracing::warn!(model = %artifact.model(), %error, "cannot scrub a published model");
-            artifact.scrub_block(block).inspect_err(warn).ok()
+            let warn =
+                |error: &_| tracing::warn!(model = %copy.model(), %error, "cannot scrub a published model");
+            copy.scrub_block(block).inspect_err(warn).ok()
         };
-        if (0..artifact.blocks().len()).try_for_each(read).is_some() {
-            artifact.scrubbed(began);
+        if (0..copy.blocks().len()).try_for_each(read).is_some() {
+            copy.scrubbed(began);
         }
     }
 }

@@ -66,11 +66,11 @@ fn declared(file: &ManifestFile) -> Option<Digest> {
     known_digest(&file.checksum, file.size_bytes)
 }
 
-fn unchecked_files(artifact: &LocalCopy, unchecked: Unchecked) -> Vec<usize> {
-    if artifact.matches_signature.load(Ordering::Relaxed) && artifact.is_published() {
+fn unchecked_files(copy: &LocalCopy, unchecked: Unchecked) -> Vec<usize> {
+    if copy.matches_signature.load(Ordering::Relaxed) && copy.is_published() {
         return Vec::new();
     }
-    let files = artifact.manifest().files.iter().enumerate();
+    let files = copy.manifest().files.iter().enumerate();
     let is_unchecked = |file: &ManifestFile| unchecked == Unchecked::All || declared(file).is_none();
     let files = files.filter(|(_, file)| file.path != SIGNATURE_FILE && is_unchecked(file));
     files.map(|(index, _)| index).collect()
@@ -84,8 +84,8 @@ impl Verifier {
     }
 
     /// Checks the signature of a published copy.
-    pub(crate) async fn accepts(&self, artifact: &Arc<LocalCopy>, origin: &str) -> Result<(), TaskFailure> {
-        let verified = self.verify(artifact, Some(origin), Unchecked::Undeclared, Arc::new(drop));
+    pub(crate) async fn accepts(&self, copy: &Arc<LocalCopy>, origin: &str) -> Result<(), TaskFailure> {
+        let verified = self.verify(copy, Some(origin), Unchecked::Undeclared, Arc::new(drop));
         verified.await.map(drop)
     }
 
@@ -130,24 +130,21 @@ impl Verifier {
 
     /// Checks the signature as soon as peers have delivered it, which is long before the weights are complete. Returns
     /// only if the signature is refused.
-    pub(crate) async fn early_refusal(&self, artifact: &Arc<LocalCopy>, origin: &str) -> TaskFailure {
+    pub(crate) async fn early_refusal(&self, copy: &Arc<LocalCopy>, origin: &str) -> TaskFailure {
         let check = async {
-            let index = find(artifact.manifest()).ok()?;
-            let mut progress = artifact.progress();
-            while !artifact.blocks().of_file(index).all(|block| artifact.has(block)) {
+            let index = find(copy.manifest()).ok()?;
+            let mut progress = copy.progress();
+            while !copy.blocks().of_file(index).all(|block| copy.has(block)) {
                 progress.changed().await.ok()?;
             }
-            let (bundle, file) = (
-                self.bundle(artifact).await.ok()?,
-                &artifact.manifest().files[index],
-            );
+            let (bundle, file) = (self.bundle(copy).await.ok()?, &copy.manifest().files[index]);
             // Do not judge a signature file that fails its checksum. A peer sent corrupt blocks, which the check
             // against the seal will find.
             if let Some(mut hasher) = FileCheck::declared(&file.checksum, file.size_bytes) {
                 hasher.update(&bundle);
                 hasher.finish().ok()?;
             }
-            self.check_bundle(bundle, artifact.manifest().clone(), Some(origin))
+            self.check_bundle(bundle, copy.manifest().clone(), Some(origin))
                 .await
                 .err()
         };
@@ -160,16 +157,14 @@ impl Verifier {
     /// Checks a whole copy, and returns its signer. Dropping the future stops the hashing.
     pub(crate) async fn verify(
         &self,
-        artifact: &Arc<LocalCopy>,
+        copy: &Arc<LocalCopy>,
         origin: Option<&str>,
         unchecked: Unchecked,
         progress: Progress,
     ) -> Result<String, TaskFailure> {
-        let bundle = self.bundle(artifact).await?;
-        let (signature, signer) = self
-            .check_bundle(bundle, artifact.manifest().clone(), origin)
-            .await?;
-        let shared = artifact.clone();
+        let bundle = self.bundle(copy).await?;
+        let (signature, signer) = self.check_bundle(bundle, copy.manifest().clone(), origin).await?;
+        let shared = copy.clone();
         if let Some(path) = self.read(move || Ok(shared.foreign_file())).await? {
             let path = format!(
                 "{:?}, which is in the model's directory",
@@ -179,8 +174,8 @@ impl Verifier {
         }
         let (signature, progress) = (&signature, &progress);
         let check = |index: usize| async move {
-            let found = self.hash(artifact, index, progress).await?;
-            let result = signature.check([(&*artifact.manifest().files[index].path, Some(found))]);
+            let found = self.hash(copy, index, progress).await?;
+            let result = signature.check([(&*copy.manifest().files[index].path, Some(found))]);
             // Use the code for a checksum mismatch, because another seed would download the whole model only to find
             // the same mismatch.
             result.map_err(|error| TaskFailure {
@@ -188,14 +183,14 @@ impl Verifier {
                 ..refusal(error)
             })
         };
-        let checks = stream::iter(unchecked_files(artifact, unchecked)).map(check);
+        let checks = stream::iter(unchecked_files(copy, unchecked)).map(check);
         checks
-            .buffer_unordered(artifact.resources().limits.signature_readers())
+            .buffer_unordered(copy.resources().limits.signature_readers())
             .try_collect::<()>()
             .await?;
-        artifact.matches_signature.store(true, Ordering::Relaxed);
+        copy.matches_signature.store(true, Ordering::Relaxed);
         if origin.is_some() {
-            artifact.change_refused_pins(|pins| !std::mem::take(pins).is_empty());
+            copy.change_refused_pins(|pins| !std::mem::take(pins).is_empty());
         }
         Ok(signer)
     }
@@ -203,18 +198,18 @@ impl Verifier {
     /// Computes one file's SHA-256. It works in short steps, so that a large file does not monopolize a reader slot.
     async fn hash(
         &self,
-        artifact: &Arc<LocalCopy>,
+        copy: &Arc<LocalCopy>,
         index: usize,
         progress: &Progress,
     ) -> Result<Digest, TaskFailure> {
         let (blocks, mut hasher) = (
-            artifact.blocks().of_file(index),
+            copy.blocks().of_file(index),
             Hasher::new(&aws_lc_rs::digest::SHA256),
         );
-        let step = (HASH_STEP_BYTES / u64::from(artifact.blocks().block_size())).max(1) as u32;
+        let step = (HASH_STEP_BYTES / u64::from(copy.blocks().block_size())).max(1) as u32;
         for first in blocks.clone().step_by(step as usize) {
-            let (artifact, progress, part) = (
-                artifact.clone(),
+            let (copy, progress, part) = (
+                copy.clone(),
                 progress.clone(),
                 first..blocks.end.min(first + step),
             );
@@ -223,7 +218,7 @@ impl Verifier {
                     hasher.update(bytes);
                     progress(bytes.len() as u64);
                 };
-                read_blocks(&artifact, index, part, update).map(|()| hasher)
+                read_blocks(&copy, index, part, update).map(|()| hasher)
             };
             hasher = self.read(work).await?;
         }
@@ -233,22 +228,20 @@ impl Verifier {
     }
 
     /// The signer of a published copy, or `None` if the signature is invalid or verifying it would take long.
-    pub(crate) async fn signer(&self, artifact: &Arc<LocalCopy>) -> Option<String> {
-        let files = unchecked_files(artifact, Unchecked::Undeclared).into_iter();
-        let bytes: u64 = files
-            .map(|index| artifact.manifest().files[index].size_bytes)
-            .sum();
+    pub(crate) async fn signer(&self, copy: &Arc<LocalCopy>) -> Option<String> {
+        let files = unchecked_files(copy, Unchecked::Undeclared).into_iter();
+        let bytes: u64 = files.map(|index| copy.manifest().files[index].size_bytes).sum();
         (bytes <= MAX_INSPECTED_BYTES).then_some(())?;
-        self.verify(artifact, None, Unchecked::Undeclared, Arc::new(drop))
+        self.verify(copy, None, Unchecked::Undeclared, Arc::new(drop))
             .await
             .ok()
     }
 
-    async fn bundle(&self, artifact: &Arc<LocalCopy>) -> Result<Vec<u8>, TaskFailure> {
-        let (index, artifact, mut bundle) = (find(artifact.manifest())?, artifact.clone(), Vec::new());
+    async fn bundle(&self, copy: &Arc<LocalCopy>) -> Result<Vec<u8>, TaskFailure> {
+        let (index, copy, mut bundle) = (find(copy.manifest())?, copy.clone(), Vec::new());
         self.read(move || {
             let append = |bytes: &[u8]| bundle.extend_from_slice(bytes);
-            read_blocks(&artifact, index, artifact.blocks().of_file(index), append).map(|()| bundle)
+            read_blocks(&copy, index, copy.blocks().of_file(index), append).map(|()| bundle)
         })
         .await
     }
@@ -268,23 +261,23 @@ impl Verifier {
 
 /// Passes blocks of a file to `consume` in pieces. This does not count as a use of a published copy for eviction.
 fn read_blocks(
-    artifact: &LocalCopy,
+    copy: &LocalCopy,
     index: usize,
     blocks: Range<u32>,
     mut consume: impl FnMut(&[u8]),
 ) -> Result<(), TaskFailure> {
     let mut buffer = vec![0; HASH_PIECE_BYTES];
     for block in blocks {
-        let is_read = match artifact.is_published() {
+        let is_read = match copy.is_published() {
             true => {
-                let is_read = artifact.read_published(block, &mut buffer);
+                let is_read = copy.read_published(block, &mut buffer);
                 is_read.then(|| consume(&buffer)).is_some()
             }
-            false => artifact.read_pieces(block, &mut buffer, &mut consume).is_ok(),
+            false => copy.read_pieces(block, &mut buffer, &mut consume).is_ok(),
         };
         if !is_read {
-            artifact.suspect(block);
-            let path = &artifact.manifest().files[index].path;
+            copy.suspect(block);
+            let path = &copy.manifest().files[index].path;
             let message = format!("cannot read {path:?} to check its signature. Check the disk");
             return Err(TaskFailure::transient(Code::DiskError, message));
         }

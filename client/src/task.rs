@@ -14,11 +14,11 @@ pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Waits until all operations in `tracker` have ended, so that a transfer no longer touches the copy after it returns.
 /// If they do not end `within` the time limit, the copy's handle is abandoned instead. Writes that complete later are
 /// then not recorded, and the next transfer gets a new handle once they have ended.
-pub(crate) async fn quiet(tracker: &TaskTracker, artifact: &LocalCopy, within: Duration) {
+pub(crate) async fn quiet(tracker: &TaskTracker, copy: &LocalCopy, within: Duration) {
     tracker.close();
     if tokio::time::timeout(within, tracker.wait()).await.is_err() {
-        tracing::warn!(model = %artifact.model(), "disk operations of an ended transfer still go on: is the disk stuck?");
-        artifact.abandon("disk operations of an ended transfer hang: look at the disk");
+        tracing::warn!(model = %copy.model(), "disk operations of an ended transfer still go on: is the disk stuck?");
+        copy.abandon("disk operations of an ended transfer hang: look at the disk");
     }
 }
 

@@ -169,9 +169,9 @@ async fn task_survives_master_loss_and_its_outcome_is_resent_without_a_restart()
     }
     drop(session);
     drop(master);
-    let artifact = node.store().find(&version.manifest.model).unwrap();
-    let mut progress = artifact.progress();
-    while artifact.have_count() < artifact.blocks().len() {
+    let copy = node.store().find(&version.manifest.model).unwrap();
+    let mut progress = copy.progress();
+    while copy.have_count() < copy.blocks().len() {
         within("the end of the acquisition", progress.changed())
             .await
             .unwrap();

@@ -100,19 +100,19 @@ impl Commits {
                 false => entry.model.to_string(),
             };
             let key = (known.map_or(id, |known| &known.id).to_ascii_lowercase(), target);
-            if let Some(artifact) = store.find(&entry.model) {
-                commits.entry(key).or_default().push((entry, artifact));
+            if let Some(copy) = store.find(&entry.model) {
+                commits.entry(key).or_default().push((entry, copy));
             }
         }
         let (mut earlier, mut errors) = (std::mem::take(&mut self.0), Vec::new());
         let existing = BTreeSet::from_iter(links::names(&store.root().join(DIR)));
         for ((repo, target), mut versions) in commits {
-            versions.sort_by_key(|(_, artifact)| artifact.id);
-            let (entries, artifacts): (Vec<_>, Vec<_>) = versions.into_iter().unzip();
+            versions.sort_by_key(|(_, copy)| copy.id);
+            let (entries, copies): (Vec<_>, Vec<_>) = versions.into_iter().unzip();
             let name = Digest::sha256(format!("{target} {repo}").as_bytes()).to_string()[..32].to_owned();
             let has_tree = entries[0].is_subset() && trees.has(&repo, &target);
             let inputs = (
-                Vec::from_iter(artifacts.iter().map(|it| (it.id, it.replacements()))),
+                Vec::from_iter(copies.iter().map(|it| (it.id, it.replacements()))),
                 has_tree,
             );
             let known = earlier
@@ -124,7 +124,7 @@ impl Commits {
                     .then(|| trees.get(&repo, &target))
                     .flatten()
             };
-            let mut finding = known.unwrap_or_else(|| Finding::new(inputs, &artifacts, tree().as_deref()));
+            let mut finding = known.unwrap_or_else(|| Finding::new(inputs, &copies, tree().as_deref()));
 
             // Decide which versions are served from the merged directory. A loadable version with ONNX external data is
             // not, because the onnx library refuses links as external data.
@@ -134,10 +134,10 @@ impl Commits {
             }));
             let (path, mut missing) = (Path::new(DIR).join(&name), finding.missing.clone());
             if joins.contains(&true) || existing.contains(&name) {
-                artifacts
+                copies
                     .iter()
-                    .for_each(|artifact| artifact.set_commit_dir(store.root().join(&path)));
-                let written = finding.write(store.root(), &path, &artifacts);
+                    .for_each(|copy| copy.set_commit_dir(store.root().join(&path)));
+                let written = finding.write(store.root(), &path, &copies);
                 if let Err(error) = written.with_context(|| path.display().to_string()) {
                     missing = missing.or(joins.contains(&true).then(|| format!("cannot write {error:#}")));
                     errors.push(error);
@@ -167,17 +167,17 @@ impl Commits {
 }
 
 /// Maps each path to the copy that has it and to its index in that copy's manifest.
-fn union(artifacts: &[Arc<LocalCopy>]) -> BTreeMap<&str, (&LocalCopy, usize)> {
-    let files = artifacts.iter().flat_map(|artifact| {
-        let files = artifact.manifest().files.iter().enumerate();
-        files.map(move |(index, file)| (&*file.path, (&**artifact, index)))
+fn union(copies: &[Arc<LocalCopy>]) -> BTreeMap<&str, (&LocalCopy, usize)> {
+    let files = copies.iter().flat_map(|copy| {
+        let files = copy.manifest().files.iter().enumerate();
+        files.map(move |(index, file)| (&*file.path, (&**copy, index)))
     });
     files.collect()
 }
 
 impl Finding {
-    fn new(inputs: Inputs, artifacts: &[Arc<LocalCopy>], tree: Option<&CommitTree>) -> Self {
-        let (holders, mut declared) = (union(artifacts), Declarations::default());
+    fn new(inputs: Inputs, copies: &[Arc<LocalCopy>], tree: Option<&CommitTree>) -> Self {
+        let (holders, mut declared) = (union(copies), Declarations::default());
         let files = Vec::from_iter(
             holders
                 .iter()
@@ -205,11 +205,11 @@ impl Finding {
         let commit = tree.map(CommitTree::sizes).unwrap_or_default();
         let broken = broken_file(&files, &declared);
         let missing = missing_part(&files, &commit, &declared).or(broken.clone());
-        let part = |artifact: &Arc<LocalCopy>| {
-            let own = artifact.sizes();
+        let part = |copy: &Arc<LocalCopy>| {
+            let own = copy.sizes();
             let has_all = own.len() == files.len();
             Part {
-                has_weights: match names::is_subset(artifact.model()) {
+                has_weights: match names::is_subset(copy.model()) {
                     true => own.iter().any(|(path, size)| may_be_weights(path, *size)),
                     false => !is_only_configuration(&own),
                 },
@@ -224,7 +224,7 @@ impl Finding {
             }
         };
         Self {
-            parts: artifacts.iter().map(part).collect(),
+            parts: copies.iter().map(part).collect(),
             is_broken: broken.is_some() || (missing.is_some() && lacks_shards(&files, &declared)),
             inputs: is_read.then_some(inputs),
             missing,
@@ -232,14 +232,14 @@ impl Finding {
         }
     }
 
-    fn write(&mut self, root: &Path, path: &Path, artifacts: &[Arc<LocalCopy>]) -> io::Result<()> {
+    fn write(&mut self, root: &Path, path: &Path, copies: &[Arc<LocalCopy>]) -> io::Result<()> {
         let dir = root.join(path);
         let modified = || dir.metadata().and_then(|meta| meta.modified()).ok();
         if self.written.is_some() && self.written == modified() {
             return Ok(());
         }
         let mut wanted = BTreeSet::<PathBuf>::new();
-        for (file, (holder, _)) in union(artifacts) {
+        for (file, (holder, _)) in union(copies) {
             let up = "../".repeat(2 + file.matches('/').count());
             let version = holder.final_path().strip_prefix(root).map_err(io::Error::other)?;
             links::link(&dir.join(file), &Path::new(&up).join(version).join(file))?;

@@ -110,7 +110,7 @@ impl<'a> Repository<'a> {
             let own_id = (entry.is_subset() && !entry.is_pulled()).then_some(entry.version.commit.as_str());
             for commit in own_id.into_iter().chain([entry.commit_id()]) {
                 let versions = repository.snapshots.entry(commit).or_default();
-                versions.extend(store.find(&entry.model).map(|artifact| (entry, artifact)));
+                versions.extend(store.find(&entry.model).map(|copy| (entry, copy)));
             }
         }
         for versions in repository.snapshots.values_mut() {
@@ -141,7 +141,7 @@ impl<'a> Repository<'a> {
             dirs.push(dir.join("trees").join(format!("{commit}.json")));
             versions
                 .iter()
-                .for_each(|(_, artifact)| (commit, artifact.id, artifact.replacements()).hash(&mut hasher));
+                .for_each(|(_, copy)| (commit, copy.id, copy.replacements()).hash(&mut hasher));
         }
         for dir in dirs {
             dir.metadata()
@@ -169,12 +169,12 @@ impl<'a> Repository<'a> {
         let mut snapshots = Vec::from_iter(&self.snapshots);
         snapshots.sort_by_key(|(commit, _)| self.refs.get(MAIN) != Some(commit));
         for (commit, versions) in snapshots {
-            for (entry, artifact) in versions {
-                let Some(seal) = artifact.published_seal() else {
+            for (entry, copy) in versions {
+                let Some(seal) = copy.published_seal() else {
                     continue;
                 };
-                let onnx = mooncake_model_files::onnx_with_external_data(&artifact.sizes());
-                for (file, is_onnx) in artifact.manifest().files.iter().zip(onnx) {
+                let onnx = mooncake_model_files::onnx_with_external_data(&copy.sizes());
+                for (file, is_onnx) in copy.manifest().files.iter().zip(onnx) {
                     let blob =
                         Path::new("blobs").join(etag(&file.checksum, &file.path, &seal.root.to_string()));
                     let to_blob = Path::new(&"../".repeat(2 + file.path.matches('/').count())).join(&blob);
@@ -270,7 +270,7 @@ impl<'a> Repository<'a> {
             let paths = || {
                 versions
                     .iter()
-                    .flat_map(|(_, artifact)| &artifact.manifest().files)
+                    .flat_map(|(_, copy)| &copy.manifest().files)
                     .map(|file| &file.path)
             };
             let absences = dir.join(".no_exist").join(commit);

@@ -225,10 +225,10 @@ impl Publisher {
         let policy = self.policy.current();
         let pins = policy.iter().flat_map(|policy| &policy.pins);
         models.extend(pins.filter_map(|pin| pin.model.clone().map(ModelRef::from)));
-        let artifacts = models.iter().filter_map(|model| self.store.find(model)).collect();
-        for (artifact, files) in self.sampler.next(artifacts, PIN_CHECK_FILES) {
-            if let Err(error) = self.store.start_check(artifact.model(), files, Depth::Changed) {
-                tracing::debug!(model = %artifact.model(), %error, "cannot check a pinned copy");
+        let copies = models.iter().filter_map(|model| self.store.find(model)).collect();
+        for (copy, files) in self.sampler.next(copies, PIN_CHECK_FILES) {
+            if let Err(error) = self.store.start_check(copy.model(), files, Depth::Changed) {
+                tracing::debug!(model = %copy.model(), %error, "cannot check a pinned copy");
             }
         }
     }
@@ -297,9 +297,9 @@ impl Publisher {
         let mut state = self.state.lock();
         (state.store_changes, state.policy) = (*self.store.changed().borrow(), self.policy.current());
         let root = self.store.root();
-        let mut artifacts = self.store.artifacts();
-        artifacts.retain(|a| a.is_published() && !state.deleting.contains(a.model()));
-        artifacts.sort_by_cached_key(|a| {
+        let mut copies = self.store.copies();
+        copies.retain(|a| a.is_published() && !state.deleting.contains(a.model()));
+        copies.sort_by_cached_key(|a| {
             Reverse(
                 a.dir_metadata()
                     .and_then(|meta| meta.created().or_else(|_| meta.modified()))
@@ -308,7 +308,7 @@ impl Publisher {
         });
         let mut catalog = NodeCatalog {
             root: root.to_string_lossy().into_owned(),
-            versions: artifacts.iter().filter_map(|a| self.version(a, &state)).collect(),
+            versions: copies.iter().filter_map(|a| self.version(a, &state)).collect(),
             repositories: state
                 .policy
                 .as_ref()
@@ -381,18 +381,14 @@ impl Publisher {
     }
 
     /// Builds a copy's catalog entry. `None` if the copy was removed meanwhile.
-    fn version(&self, artifact: &LocalCopy, state: &State) -> Option<Entry> {
-        let model = artifact.model();
+    fn version(&self, copy: &LocalCopy, state: &State) -> Option<Entry> {
+        let model = copy.model();
         let pulls = state.pulled.iter().filter(|(_, other)| other == model);
         let version = Version {
             model: model.clone(),
-            path: artifact
-                .final_path()
-                .strip_prefix(self.store.root())
-                .ok()?
-                .to_owned(),
-            intact: artifact.damage().is_none(),
-            commit: names::version_id(model, &artifact.published_seal()?.root),
+            path: copy.final_path().strip_prefix(self.store.root()).ok()?.to_owned(),
+            intact: copy.damage().is_none(),
+            commit: names::version_id(model, &copy.published_seal()?.root),
             pins: Vec::new(),
             pulled_as: pulls.map(|(name, _)| name.clone()).collect(),
         };

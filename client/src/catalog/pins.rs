@@ -76,13 +76,13 @@ fn staged<'a>(
     pin: &pb::PinLink,
     versions: &'a [Entry],
 ) -> Option<(Arc<LocalCopy>, &'a Entry)> {
-    let artifact = store.find(&pin.model.clone()?.into())?;
-    let usable = artifact.manifest_digest().as_bytes()[..] == pin.manifest_digest[..]
-        && artifact.final_path().is_dir();
+    let copy = store.find(&pin.model.clone()?.into())?;
+    let usable =
+        copy.manifest_digest().as_bytes()[..] == pin.manifest_digest[..] && copy.final_path().is_dir();
     let version = versions
         .iter()
-        .find(|v| usable && v.intact && v.model == *artifact.model())?;
-    Some((artifact, version))
+        .find(|v| usable && v.intact && v.model == *copy.model())?;
+    Some((copy, version))
 }
 
 fn target(link: &Path, versions: &[Entry]) -> Option<usize> {

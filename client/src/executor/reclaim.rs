@@ -126,14 +126,14 @@ impl Shared {
     }
 
     /// The local reasons not to evict a published copy. Blocking.
-    pub(super) fn holds(&self, artifact: &LocalCopy) -> impl Iterator<Item = pb::LocalHold> {
+    pub(super) fn holds(&self, copy: &LocalCopy) -> impl Iterator<Item = pb::LocalHold> {
         use pb::LocalHold::{EvictionDisabled, InUse, Linked};
         [EvictionDisabled, Linked, InUse]
             .into_iter()
             .filter(move |hold| match hold {
                 EvictionDisabled => !self.store.evicts(),
-                Linked => self.is_linked(artifact.model()),
-                _ => artifact.lock_if_unused().is_none(),
+                Linked => self.is_linked(copy.model()),
+                _ => copy.lock_if_unused().is_none(),
             })
     }
 
@@ -187,16 +187,16 @@ impl Shared {
         if let Some(publisher) = &self.publisher {
             publisher.catch_up();
         }
-        let mut artifacts = Some(self.store.artifacts()).filter(|all| !all.is_empty())?;
-        artifacts.retain(|artifact| {
-            let busy = self.reports.outcome(artifact.model()) == Some(Outcome::Running);
-            !artifact.is_published() || (!busy && self.holds(artifact).next().is_none())
+        let mut copies = Some(self.store.copies()).filter(|all| !all.is_empty())?;
+        copies.retain(|copy| {
+            let busy = self.reports.outcome(copy.model()) == Some(Outcome::Running);
+            !copy.is_published() || (!busy && self.holds(copy).next().is_none())
         });
-        artifacts.sort_by_cached_key(|artifact| (artifact.is_published(), artifact.last_use()));
-        let candidates = artifacts.iter().map(|artifact| pb::Reclaimable {
-            model: Some(artifact.model().clone().into()),
-            size_bytes: artifact.blocks().total_bytes(),
-            published: artifact.is_published(),
+        copies.sort_by_cached_key(|copy| (copy.is_published(), copy.last_use()));
+        let candidates = copies.iter().map(|copy| pb::Reclaimable {
+            model: Some(copy.model().clone().into()),
+            size_bytes: copy.blocks().total_bytes(),
+            published: copy.is_published(),
         });
         let mut bytes = 0;
         let fits = |candidate: &pb::Reclaimable| {

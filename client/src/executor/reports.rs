@@ -43,7 +43,7 @@ pub(crate) const MAX_BAD_SOURCES: usize = 64;
 #[derive(Debug, Default)]
 pub(crate) struct Live {
     /// The local copy, set once the store has created or resumed it.
-    pub artifact: OnceLock<Arc<LocalCopy>>,
+    pub copy: OnceLock<Arc<LocalCopy>>,
     /// The byte counts of this attempt.
     pub counters: Arc<TransferCounters>,
     pub(crate) savings: Arc<Savings>,
@@ -79,11 +79,7 @@ impl Live {
 
     /// The number of bytes read for verification. It only grows, which tells the leader that the task has not stalled.
     fn checked_bytes(&self) -> u64 {
-        if let Some((read, _)) = self
-            .artifact
-            .get()
-            .and_then(|artifact| artifact.rescan_progress())
-        {
+        if let Some((read, _)) = self.copy.get().and_then(|copy| copy.rescan_progress()) {
             self.rescanned_bytes.fetch_max(read, Ordering::Relaxed);
         }
         self.counters.checked() + self.rescanned_bytes.load(Ordering::Relaxed)
@@ -147,7 +143,7 @@ impl Entry {
     /// What the task is currently waiting for, or `None` once it has ended.
     fn wait(&self) -> Option<pb::Wait> {
         let live = self.live.as_ref().filter(|_| !self.outcome.is_final())?;
-        let Some(artifact) = live.artifact.get() else {
+        let Some(copy) = live.copy.get() else {
             let starting = || match live.counters.checked() {
                 0 => activity::wait(WaitReason::Starting, "preparing the files"),
                 _ => activity::wait(
@@ -157,7 +153,7 @@ impl Entry {
             };
             return Some(live.before_files.obstacle().unwrap_or_else(starting));
         };
-        if let Some((read, total)) = artifact.rescan_progress() {
+        if let Some((read, total)) = copy.rescan_progress() {
             let detail = format!(
                 "resuming: reread {} of the {} MiB that the node already has",
                 read >> 20,
@@ -165,18 +161,18 @@ impl Entry {
             );
             return Some(activity::wait(WaitReason::Verifying, &detail));
         }
-        if artifact.resources().downlink.is_yielding(artifact.model()) {
+        if copy.resources().downlink.is_yielding(copy.model()) {
             return Some(activity::wait(
                 WaitReason::Queued,
                 "yielding the link to a model of higher rank",
             ));
         }
-        Some(artifact.activity.wait(Progress {
+        Some(copy.activity.wait(Progress {
             from_source: self.kind == TaskKind::Acquire,
             fetched_bytes: live.counters.load().0,
             checked_bytes: live.counters.checked(),
-            is_verifying: artifact.have_count() == artifact.blocks().len()
-                || artifact.is_reading_locally()
+            is_verifying: copy.have_count() == copy.blocks().len()
+                || copy.is_reading_locally()
                 || live.is_copying.load(Ordering::Relaxed),
             is_limited: live.limit.is_reached(),
         }))
@@ -209,15 +205,15 @@ impl Entry {
             bad_sources: live.map_or_default(|l| l.bad_sources.lock().iter().cloned().collect()),
             ..Default::default()
         };
-        if let Some(artifact) = live.and_then(|l| l.artifact.get()) {
-            report.verified_bytes = artifact.stored_bytes();
-            report.verified_blocks = artifact.have_count().into();
-            report.objects_done = artifact.objects_done();
-            report.unreachable_peers = artifact.activity.unreachable_peers();
-            report.source_pause_s = report.source_pause_s.max(artifact.activity.pause_s());
-            report.can_resume = artifact
+        if let Some(copy) = live.and_then(|l| l.copy.get()) {
+            report.verified_bytes = copy.stored_bytes();
+            report.verified_blocks = copy.have_count().into();
+            report.objects_done = copy.objects_done();
+            report.unreachable_peers = copy.activity.unreachable_peers();
+            report.source_pause_s = report.source_pause_s.max(copy.activity.pause_s());
+            report.can_resume = copy
                 .activity
-                .can_resume(fetched_bytes, artifact.manifest().total_size_bytes);
+                .can_resume(fetched_bytes, copy.manifest().total_size_bytes);
         }
         let outcome = match &self.outcome {
             Outcome::Running => pb::TaskOutcome::Running,
@@ -227,9 +223,9 @@ impl Entry {
                     .and_then(|l| l.bucket_location.get())
                     .cloned()
                     .unwrap_or_default();
-                let artifact = live.and_then(|l| l.artifact.get());
+                let copy = live.and_then(|l| l.copy.get());
                 report.extra_digests_checked =
-                    artifact.is_some_and(|it| it.matches_extra_digests.load(Ordering::Relaxed));
+                    copy.is_some_and(|it| it.matches_extra_digests.load(Ordering::Relaxed));
                 // This node computed and checked every block's digest, after verifying the declared checksums.
                 report.checksum_verified = true;
                 pb::TaskOutcome::Acquired
@@ -251,8 +247,8 @@ impl Entry {
         report.outcome = outcome as i32;
         // Taking the traffic counters is safe here, because a final report is built only once.
         if self.outcome.is_final() {
-            let artifact = live.and_then(|live| live.artifact.get());
-            report.traffic = artifact.map_or(Some(pb::Traffic::default()), |it| it.traffic.take());
+            let copy = live.and_then(|live| live.copy.get());
+            report.traffic = copy.map_or(Some(pb::Traffic::default()), |it| it.traffic.take());
         }
         report
     }
@@ -549,9 +545,9 @@ impl Reports {
                 let wait = entry.wait()?;
                 let mut transfer =
                     NodeTransfer::new(model.clone(), WaitReason::named(&wait.reason), wait.detail);
-                if let Some(artifact) = entry.live.as_ref()?.artifact.get() {
+                if let Some(copy) = entry.live.as_ref()?.copy.get() {
                     (transfer.staged_bytes, transfer.total_bytes) =
-                        (artifact.stored_bytes(), artifact.manifest().total_size_bytes);
+                        (copy.stored_bytes(), copy.manifest().total_size_bytes);
                 }
                 Some(transfer)
             }));

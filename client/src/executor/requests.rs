@@ -67,7 +67,7 @@ impl Executor {
         let (transfer, version, scope) = (&self.shared.transfer, request.compare_with, request.scope.clone());
         let mut listing = transfer.list(request).await?;
         if let Some(version) = version {
-            let mut copies = self.shared.store.artifacts().into_iter();
+            let mut copies = self.shared.store.copies().into_iter();
             let comparison = Comparison {
                 listed: listing.manifest.clone(),
                 version,
@@ -94,8 +94,11 @@ impl Executor {
                 self.join_check(&model, Depth::Full, &progress).await?;
             }
             // Check for changed files even after a full reread, because the reread can take hours.
-            let artifact = self.join_check(&model, Depth::Changed, &progress).await?;
-            let (copy, slot) = (artifact.clone(), self.shared.checks.clone().acquire_owned().await);
+            let local_copy = self.join_check(&model, Depth::Changed, &progress).await?;
+            let (copy, slot) = (
+                local_copy.clone(),
+                self.shared.checks.clone().acquire_owned().await,
+            );
             blocking(move || {
                 let _slot = slot;
                 if let Some((reason, _)) = copy.damage() {
@@ -114,7 +117,7 @@ impl Executor {
                 let progress = progress.clone();
                 let progress = Arc::new(move |_| progress.send_replace(()));
                 verifier
-                    .verify(&artifact, Some(&check.origin), Unchecked::Undeclared, progress)
+                    .verify(&local_copy, Some(&check.origin), Unchecked::Undeclared, progress)
                     .await?;
             }
             Ok(())
@@ -150,17 +153,17 @@ impl Executor {
             }
         });
         let gone = || lost("the copy is no longer on the disk");
-        let (artifact, ticket) = started.await??.ok_or_else(gone)?;
+        let (copy, ticket) = started.await??.ok_or_else(gone)?;
         let report = |bytes| {
             if bytes > 0 {
                 progress.send_replace(());
             }
-            !artifact.has_wrong_file()
+            !copy.has_wrong_file()
         };
-        artifact.checked(ticket, report).await;
-        match artifact.damage().filter(|_| artifact.has_wrong_file()) {
+        copy.checked(ticket, report).await;
+        match copy.damage().filter(|_| copy.has_wrong_file()) {
             Some((reason, _)) => Err(lost(reason)),
-            None => artifact.is_published().then_some(artifact).ok_or_else(gone),
+            None => copy.is_published().then_some(copy).ok_or_else(gone),
         }
     }
 
@@ -169,22 +172,22 @@ impl Executor {
         inspect: pb::Inspect,
     ) -> Result<mooncake_proto::pb::session::CopyInfo, TaskFailure> {
         let shared = self.shared.clone();
-        let artifact = shared.store.find(&inspect.model.unwrap_or_default().into());
-        let artifact = artifact.filter(|artifact| artifact.is_published());
-        let artifact = artifact
-            .ok_or_else(|| TaskFailure::transient(Code::CopyLost, "the copy is no longer on the disk"))?;
+        let copy = shared.store.find(&inspect.model.unwrap_or_default().into());
+        let copy = copy.filter(|copy| copy.is_published());
+        let copy =
+            copy.ok_or_else(|| TaskFailure::transient(Code::CopyLost, "the copy is no longer on the disk"))?;
         let summary = (!inspect.with_manifest).then(|| {
-            let (artifact, shared) = (artifact.clone(), shared.clone());
+            let (copy, shared) = (copy.clone(), shared.clone());
             // The read continues after the timeout, so that the next request finds the result.
             let read = tokio::spawn(async move {
                 let _summary_slot = shared.summaries.try_acquire().ok()?;
                 let _slot = shared.inspections.acquire().await;
-                blocking(move || artifact.summary()).await.ok()?
+                blocking(move || copy.summary()).await.ok()?
             });
             tokio::time::timeout(DETAILS_TIMEOUT, read)
         });
         let signer = match shared.verifier().filter(|_| !inspect.with_manifest) {
-            Some(verifier) => tokio::time::timeout(DETAILS_TIMEOUT, verifier.signer(&artifact))
+            Some(verifier) => tokio::time::timeout(DETAILS_TIMEOUT, verifier.signer(&copy))
                 .await
                 .ok()
                 .flatten(),
@@ -200,15 +203,15 @@ impl Executor {
         let slot = shared.inspections.clone().acquire_owned().await;
         blocking(move || {
             let _slot = slot;
-            artifact.sample_usage(Sampled::AllFiles, shared.is_linked(artifact.model()));
-            let manifest = inspect.with_manifest.then(|| artifact.encode_manifest());
+            copy.sample_usage(Sampled::AllFiles, shared.is_linked(copy.model()));
+            let manifest = inspect.with_manifest.then(|| copy.encode_manifest());
             let manifest = manifest
                 .transpose()
                 .map_err(|error| super::store_failure(&error))?;
             Ok(mooncake_proto::pb::session::CopyInfo {
                 manifest: manifest.unwrap_or_default().into(),
-                seal: artifact.published_seal().map(Into::into),
-                holds: shared.holds(&artifact).map(Into::into).collect(),
+                seal: copy.published_seal().map(Into::into),
+                holds: shared.holds(&copy).map(Into::into).collect(),
                 signer: signer.unwrap_or_default(),
                 summary: summary.unwrap_or_default().into(),
             })

@@ -157,8 +157,8 @@ impl Task {
             Work::Replicate(work) => self.replicate(work).await,
         };
         *self.reuse.get_mut() = None;
-        if let Some(artifact) = self.live.artifact.get().filter(|a| a.damage().is_some()).cloned() {
-            blocking(move || artifact.abandon_repair()).await?;
+        if let Some(local_copy) = self.live.copy.get().filter(|a| a.damage().is_some()).cloned() {
+            blocking(move || local_copy.abandon_repair()).await?;
         }
         let staged = result?;
         self.check_repaired().await?;
@@ -171,10 +171,10 @@ impl Task {
         let (store, model) = (self.shared.store.clone(), self.model.clone());
         let started = blocking(move || store.start_check_for_repair(&model)).await?;
         drop(slot);
-        let Some((artifact, ticket)) = started.map_err(|error| store_failure(&error))? else {
+        let Some((copy, ticket)) = started.map_err(|error| store_failure(&error))? else {
             return Ok(());
         };
-        let checked = artifact.checked(ticket, |bytes| {
+        let checked = copy.checked(ticket, |bytes| {
             self.live.counters.add_checked(bytes);
             true
         });
@@ -188,10 +188,10 @@ impl Task {
     /// the engines that use it, but no job may count it if it is unsigned.
     async fn check_repaired(&mut self) -> Result<(), TaskFailure> {
         let was_repair = std::mem::take(&mut self.is_repair);
-        let Some(artifact) = self.live.artifact.get().filter(|_| was_repair) else {
+        let Some(copy) = self.live.copy.get().filter(|_| was_repair) else {
             return Ok(());
         };
-        let checked = self.check_signature(artifact, Unchecked::Undeclared).await;
+        let checked = self.check_signature(copy, Unchecked::Undeclared).await;
         checked.map_err(|mut failure| {
             failure.message += ". The node has repaired the copy that it already had";
             failure
@@ -200,7 +200,7 @@ impl Task {
 
     async fn download(&mut self, work: AcquireOrder) -> Result<(Seal, PathBuf), Failure> {
         let shared = self.shared.clone();
-        let (artifact, own) = {
+        let (copy, own) = {
             let _slot = self.slot(&shared.downloads).await?;
             let sources = work.sources.0.clone();
             // Drop the decoding error: it could quote the source list, which may hold signed URLs.
@@ -213,7 +213,7 @@ impl Task {
             if let Some(own) = decoded.0.iter().find(|url| Sources::is_place(url)) {
                 self.origin.clone_from(own);
             }
-            let artifact = self
+            let copy = self
                 .begin(
                     work.layout,
                     work.require_checksums,
@@ -221,8 +221,8 @@ impl Task {
                     Some(work.sources),
                 )
                 .await?;
-            self.read_local_blocks(&artifact).await?;
-            if artifact.have_count() < artifact.blocks().len()
+            self.read_local_blocks(&copy).await?;
+            if copy.have_count() < copy.blocks().len()
                 && !decoded.0.is_empty()
                 && decoded.0.iter().all(String::is_empty)
             {
@@ -233,22 +233,22 @@ impl Task {
                 return Err(TaskFailure::fatal(Code::SourceInvalid, message).into());
             }
             if let Some(share) = self.share.take() {
-                self.collect_shares(&artifact, share, &decoded).await;
+                self.collect_shares(&copy, share, &decoded).await;
             }
             let job = AcquireJob {
-                artifact: artifact.clone(),
+                copy: copy.clone(),
                 sources: decoded,
                 expected_seal: work.expected_seal,
                 live: self.live.clone(),
             };
             let own = shared.transfer.acquire(job, self.cancel.clone()).await?;
             // The download has verified the declared checksums, unless a seal or a local copy let it skip them.
-            let unchecked = match work.expected_seal.is_some() || artifact.has_donors() {
+            let unchecked = match work.expected_seal.is_some() || copy.has_donors() {
                 true => Unchecked::All,
                 false => Unchecked::Undeclared,
             };
-            self.check_signature(&artifact, unchecked).await?;
-            (artifact, own)
+            self.check_signature(&copy, unchecked).await?;
+            (copy, own)
         };
         let committed = match work.expected_seal {
             // The seal is already committed, and `Transfer::acquire` has compared the copy with it.
@@ -271,14 +271,14 @@ impl Task {
                 ),
             ).into());
         }
-        match self.publish(artifact, committed).await? {
+        match self.publish(copy, committed).await? {
             Ok(path) => Ok((committed, path)),
             Err(e) => Err(publish_failure(&e).into()),
         }
     }
 
     async fn replicate(&mut self, work: ReplicateOrder) -> Result<(Seal, PathBuf), Failure> {
-        let artifact = self
+        let copy = self
             .begin(
                 work.layout,
                 false,
@@ -287,61 +287,64 @@ impl Task {
             )
             .await?;
         let (shared, origin) = (self.shared.clone(), self.origin.clone());
-        let Some(verifier) = shared.verifier().filter(|_| self.verifier(&artifact).is_some()) else {
-            return Ok(self.fetch_and_publish(artifact).await?);
+        let Some(verifier) = shared.verifier().filter(|_| self.verifier(&copy).is_some()) else {
+            return Ok(self.fetch_and_publish(copy).await?);
         };
         self.cancel = self.cancel.child_token();
         let stop = self.cancel.clone();
-        let mut work = std::pin::pin!(self.fetch_and_publish(artifact.clone()));
+        let mut work = std::pin::pin!(self.fetch_and_publish(copy.clone()));
         tokio::select! {
             result = &mut work => Ok(result?),
-            refusal = verifier.early_refusal(&artifact, &origin) => {
+            refusal = verifier.early_refusal(&copy, &origin) => {
                 stop.cancel();
                 work.await.map_err(|_| refusal.into())
             }
         }
     }
 
-    async fn fetch_and_publish(&mut self, artifact: Arc<LocalCopy>) -> Result<(Seal, PathBuf), TaskFailure> {
+    async fn fetch_and_publish(
+        &mut self,
+        local_copy: Arc<LocalCopy>,
+    ) -> Result<(Seal, PathBuf), TaskFailure> {
         let mut last = None;
         for _ in 0..=MAX_REPAIRS {
-            let staged = matches!(artifact.state(), CopyState::Staged { .. });
+            let staged = matches!(local_copy.state(), CopyState::Staged { .. });
             if !staged && !broken("fetch::skip") {
                 let job = FetchJob {
-                    artifact: artifact.clone(),
+                    copy: local_copy.clone(),
                     peers: self.peers.clone(),
                     seal: self.seal.clone(),
                     live: self.live.clone(),
                 };
                 match self.share.take() {
                     Some(share) => {
-                        self.read_local_blocks(&artifact).await?;
-                        self.fetch_with_share(&artifact, share, job).await?;
+                        self.read_local_blocks(&local_copy).await?;
+                        self.fetch_with_share(&local_copy, share, job).await?;
                     }
                     None => {
                         let fetch = self.shared.transfer.fetch(job, self.cancel.clone());
-                        let (fetched, rehashed) = tokio::join!(fetch, self.read_local_blocks(&artifact));
+                        let (fetched, rehashed) = tokio::join!(fetch, self.read_local_blocks(&local_copy));
                         fetched.and(rehashed)?;
                     }
                 }
             }
             let committed = self.committed_seal().await?;
-            if self.verifier(&artifact).is_some() {
+            if self.verifier(&local_copy).is_some() {
                 // A copy that does not match the seal is not published, and its wrong blocks are fetched again.
-                let copy = artifact.clone();
+                let copy = local_copy.clone();
                 let slot = self.slot(&self.shared.publishes).await?;
                 let is_sealed = blocking(move || copy.seal_if_whole()).await? == Some(committed);
                 drop(slot);
                 if !is_sealed {
                     continue;
                 }
-                self.check_signature(&artifact, Unchecked::All).await?;
+                self.check_signature(&local_copy, Unchecked::All).await?;
             }
-            match self.publish(artifact.clone(), committed).await? {
+            match self.publish(local_copy.clone(), committed).await? {
                 Ok(path) => return Ok((committed, path)),
                 // Fetch again. The fetch knows the seal by now, and finds out which blocks are wrong.
                 Err(e @ (PublishError::RootMismatch { .. } | PublishError::NotWhole { .. }))
-                    if !matches!(artifact.state(), CopyState::Staged { .. }) =>
+                    if !matches!(local_copy.state(), CopyState::Staged { .. }) =>
                 {
                     tracing::warn!(model = %self.model, fence = %self.fence, error = %e, "the copy does not reproduce the seal yet");
                     last = Some(e);
@@ -356,10 +359,10 @@ impl Task {
         Err(last.as_ref().map_or_else(unsealed, publish_failure))
     }
 
-    fn verifier(&self, artifact: &LocalCopy) -> Option<&Verifier> {
+    fn verifier(&self, copy: &LocalCopy) -> Option<&Verifier> {
         self.shared
             .verifier()
-            .filter(|_| !(self.is_repair && artifact.is_published()))
+            .filter(|_| !(self.is_repair && copy.is_published()))
             .map(Arc::as_ref)
     }
 
@@ -396,17 +399,13 @@ impl Task {
             .ok_or_else(TaskFailure::canceled)?
     }
 
-    async fn check_signature(
-        &self,
-        artifact: &Arc<LocalCopy>,
-        unchecked: Unchecked,
-    ) -> Result<(), TaskFailure> {
-        let Some(verifier) = self.verifier(artifact) else {
+    async fn check_signature(&self, copy: &Arc<LocalCopy>, unchecked: Unchecked) -> Result<(), TaskFailure> {
+        let Some(verifier) = self.verifier(copy) else {
             return Ok(());
         };
         let counters = self.live.counters.clone();
         let progress = Arc::new(move |bytes| counters.add_checked(bytes));
-        let verify = verifier.verify(artifact, Some(&self.origin), unchecked, progress);
+        let verify = verifier.verify(copy, Some(&self.origin), unchecked, progress);
         match self
             .cancel
             .run_until_cancelled(verify)
@@ -415,12 +414,11 @@ impl Task {
         {
             Ok(signer) => tracing::info!(model = %self.model, signer, "signature verified"),
             Err(failure) => {
-                if failure.is(Code::ChecksumMismatch) && !artifact.is_published() {
+                if failure.is(Code::ChecksumMismatch) && !copy.is_published() {
                     // Discard the blocks, so that a retry does not resume from them. If discarding fails, the retry
                     // rejects them again.
-                    let artifact = artifact.clone();
-                    let _ = blocking(move || artifact.forget(&Vec::from_iter(0..artifact.blocks().len())))
-                        .await?;
+                    let copy = copy.clone();
+                    let _ = blocking(move || copy.forget(&Vec::from_iter(0..copy.blocks().len()))).await?;
                 }
                 return Err(failure);
             }
@@ -486,12 +484,12 @@ impl Task {
         let mut files = new.manifest.files.iter().zip(sources);
         let source =
             files.find_map(|(file, url)| (file.size_bytes > 0 && Sources::is_place(url)).then_some(url));
-        let artifact = self.allocate(new, &reusable, source).await?;
-        artifact.activity.reset();
+        let copy = self.allocate(new, &reusable, source).await?;
+        copy.activity.reset();
         self.live.is_copying.store(true, Ordering::Relaxed);
-        let _ = self.live.artifact.set(artifact.clone());
+        let _ = self.live.copy.set(copy.clone());
         let slot = self.slot(&self.shared.local_copies).await?;
-        let (store, target, cancel) = (self.shared.store.clone(), artifact.clone(), self.cancel.clone());
+        let (store, target, cancel) = (self.shared.store.clone(), copy.clone(), self.cancel.clone());
         let counters = self.live.counters.clone();
         let progress = move |bytes| {
             counters.add_checked(bytes);
@@ -501,12 +499,12 @@ impl Task {
         *self.reuse.lock() = Some(reuse).filter(|reuse| !reuse.is_empty());
         drop(slot);
         self.live.is_copying.store(false, Ordering::Relaxed);
-        artifact.activity.reset();
-        artifact.check_open().map_err(|e| store_failure(&e))?;
+        copy.activity.reset();
+        copy.check_open().map_err(|e| store_failure(&e))?;
         if self.cancel.is_cancelled() {
             return Err(TaskFailure::canceled().into());
         }
-        Ok(artifact)
+        Ok(copy)
     }
 
     /// Determines which other local models this task may reuse files from.
@@ -607,7 +605,7 @@ impl Task {
             let slot = self.slot(&self.shared.begins).await?;
             let (store, new, reusable) = (self.shared.store.clone(), new.clone(), reusable.clone());
             let error = match blocking(move || store.begin_staging(new, &reusable)).await? {
-                Ok(artifact) => return Ok(artifact),
+                Ok(copy) => return Ok(copy),
                 Err(error) => error,
             };
             drop(slot);
@@ -649,10 +647,10 @@ impl Task {
     }
 
     /// Hashes everything that was recorded before a restart, and copies what other local models have.
-    async fn read_local_blocks(&self, artifact: &Arc<LocalCopy>) -> Result<(), TaskFailure> {
+    async fn read_local_blocks(&self, copy: &Arc<LocalCopy>) -> Result<(), TaskFailure> {
         let reuse = self.reuse.lock().take().map(Arc::new);
-        let limits = artifact.resources().limits;
-        let rehashes = join_all((0..limits.rehashes()).map(|_| self.rehash(artifact)));
+        let limits = copy.resources().limits;
+        let rehashes = join_all((0..limits.rehashes()).map(|_| self.rehash(copy)));
         let copies = reuse
             .iter()
             .flat_map(|reuse| std::iter::repeat_n(reuse, limits.disk_workers() / 2));
@@ -661,7 +659,7 @@ impl Task {
         // Await all of them even if one fails, so that nothing touches the copy after the task ends.
         let (rehashes, copies) = tokio::join!(rehashes, join_all(copies));
         rehashes.into_iter().chain(copies).collect::<Result<(), _>>()?;
-        artifact.check_open().map_err(|e| store_failure(&e))
+        copy.check_open().map_err(|e| store_failure(&e))
     }
 
     async fn copy(&self, reuse: Arc<Reuse>) -> Result<(), TaskFailure> {
@@ -675,12 +673,12 @@ impl Task {
 
     /// Rehashes the blocks that were stored before a restart. It takes a new slot for each step, so that concurrent
     /// tasks alternate.
-    async fn rehash(&self, artifact: &Arc<LocalCopy>) -> Result<(), TaskFailure> {
-        let mut progress = artifact.progress();
-        while !artifact.rehashed() {
+    async fn rehash(&self, copy: &Arc<LocalCopy>) -> Result<(), TaskFailure> {
+        let mut progress = copy.progress();
+        while !copy.rehashed() {
             progress.borrow_and_update();
             let slot = self.slot(&self.shared.rehashes).await?;
-            let work = artifact.clone();
+            let work = copy.clone();
             let step = blocking(move || work.rehash()).await?;
             drop(slot);
             if step == Rehash::Others {
@@ -697,7 +695,7 @@ impl Task {
 
     async fn publish(
         &self,
-        artifact: Arc<LocalCopy>,
+        copy: Arc<LocalCopy>,
         seal: Seal,
     ) -> Result<Result<PathBuf, PublishError>, TaskFailure> {
         let _slot = self.slot(&self.shared.publishes).await?;
@@ -706,7 +704,7 @@ impl Task {
             counters.add_checked(bytes);
             !cancel.is_cancelled()
         };
-        match blocking(move || artifact.commit(&seal, &progress)).await? {
+        match blocking(move || copy.commit(&seal, &progress)).await? {
             Err(_) if self.cancel.is_cancelled() => Err(TaskFailure::canceled()),
             result => Ok(result),
         }

@@ -109,16 +109,16 @@ impl Default for FakeTransfer {
 impl FakeTransfer {
     async fn work(
         &self,
-        artifact: &Arc<crate::store::LocalCopy>,
+        copy: &Arc<crate::store::LocalCopy>,
         cancel: &CancellationToken,
     ) -> Result<(), TaskFailure> {
         self.started.fetch_add(1, Ordering::SeqCst);
         let running = self.running.fetch_add(1, Ordering::SeqCst) + 1;
         self.max_running.fetch_max(running, Ordering::SeqCst);
-        let blocks = blocks_of(artifact.manifest());
+        let blocks = blocks_of(copy.manifest());
         // Write one block immediately, and the rest when the gate opens.
-        if !artifact.has(0) {
-            artifact.write_own_block(0, &blocks[0]).unwrap();
+        if !copy.has(0) {
+            copy.write_own_block(0, &blocks[0]).unwrap();
         }
         let mut gate = self.gate.subscribe();
         let result = tokio::select! {
@@ -130,14 +130,14 @@ impl FakeTransfer {
                 .corrupt_runs
                 .try_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1))
                 .is_ok();
-            if artifact.have_count() == artifact.blocks().len() {
-                artifact.forget(&[1]).unwrap();
+            if copy.have_count() == copy.blocks().len() {
+                copy.forget(&[1]).unwrap();
             }
             for (n, block) in blocks.into_iter().enumerate() {
-                if !artifact.has(n as u32) {
+                if !copy.has(n as u32) {
                     let mut block = block;
                     block[0] ^= u8::from(damaged);
-                    artifact.write_own_block(n as u32, &block).unwrap();
+                    copy.write_own_block(n as u32, &block).unwrap();
                 }
             }
         }
@@ -150,8 +150,8 @@ impl Transfer for Arc<FakeTransfer> {
     fn acquire(&self, job: AcquireJob, cancel: CancellationToken) -> Boxed<Result<Seal, TaskFailure>> {
         let transfer = self.clone();
         Box::pin(async move {
-            transfer.work(&job.artifact, &cancel).await?;
-            Ok(job.artifact.seal_if_whole().expect("all blocks were written"))
+            transfer.work(&job.copy, &cancel).await?;
+            Ok(job.copy.seal_if_whole().expect("all blocks were written"))
         })
     }
 
@@ -164,7 +164,7 @@ impl Transfer for Arc<FakeTransfer> {
                 seen.peers.send_replace(peers.borrow_and_update().len());
             }
         });
-        Box::pin(async move { transfer.work(&job.artifact, &cancel).await })
+        Box::pin(async move { transfer.work(&job.copy, &cancel).await })
     }
 }
 

@@ -24,7 +24,7 @@ pub(crate) type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 /// A download of all missing blocks from the source.
 pub(crate) struct AcquireJob {
     /// The local copy to write to.
-    pub artifact: Arc<LocalCopy>,
+    pub copy: Arc<LocalCopy>,
     /// One source for each file, in the manifest's order.
     pub sources: Sources,
     /// The seal that the download must reproduce.
@@ -36,7 +36,7 @@ pub(crate) struct AcquireJob {
 /// A replication of all missing blocks from peers.
 pub(crate) struct FetchJob {
     /// The local copy to write to.
-    pub artifact: Arc<LocalCopy>,
+    pub copy: Arc<LocalCopy>,
     /// The nodes that may have blocks. The leader updates the list during the transfer.
     pub peers: watch::Receiver<Vec<PeerAddress>>,
     /// The seal, once it is committed.

@@ -44,7 +44,7 @@ impl Shared {
         blocking(move || {
             let _slot = slot;
             this.publisher.as_ref().inspect(|publisher| publisher.catch_up());
-            let mut copies = this.store.artifacts();
+            let mut copies = this.store.copies();
             copies.retain(|copy| {
                 copy.is_published() && (model_id.is_empty() || copy.model().model_id == model_id)
             });

@@ -33,7 +33,7 @@ const SOCKET_WAIT_MS: i32 = 2;
 const UNSENT_BYTES: u32 = 128 << 10;
 
 pub(super) struct FileRange {
-    artifact: Arc<LocalCopy>,
+    copy: Arc<LocalCopy>,
     index: usize,
     /// The byte range that has not been sent yet.
     range: Range<u64>,
@@ -48,11 +48,11 @@ pub(super) fn reply(
     computed: Option<Digest>,
     headers: &HeaderMap,
 ) -> Option<Reply> {
-    let (artifact, entry) = (part.artifact.clone(), &part.artifact.manifest().files[index]);
+    let (copy, entry) = (part.copy.clone(), &part.copy.manifest().files[index]);
     let path = &entry.path;
-    let file = match open(&artifact, index) {
+    let file = match open(&copy, index) {
         Ok(file) => Box::new(file),
-        Err(_) if artifact.damage().is_some() => return None,
+        Err(_) if copy.damage().is_some() => return None,
         Err(error) => return Some(Reply::unavailable(format!("cannot serve {path:?}: {error}"))),
     };
     // A download that began before the hash was known keeps its ETag.
@@ -69,7 +69,7 @@ pub(super) fn reply(
         .and_then(|range| parse_range(range.to_str().ok()?, size));
     let body = |range| {
         Body::File(FileRange {
-            artifact,
+            copy,
             index,
             range,
             file,
@@ -110,12 +110,12 @@ fn described(reply: Reply, etag: &str, size: u64) -> Reply {
 
 /// Opens a published file. A small file is verified before the response begins, so that its client gets an error or
 /// waits for the repair.
-fn open(artifact: &Arc<LocalCopy>, index: usize) -> io::Result<PublishedFile> {
-    let mut file = artifact.open_published(index)?;
-    if let size_bytes @ 1..=PIECE_BYTES = artifact.manifest().files[index].size_bytes {
+fn open(copy: &Arc<LocalCopy>, index: usize) -> io::Result<PublishedFile> {
+    let mut file = copy.open_published(index)?;
+    if let size_bytes @ 1..=PIECE_BYTES = copy.manifest().files[index].size_bytes {
         file.read(0..size_bytes)?;
     }
-    artifact.note_use();
+    copy.note_use();
     Ok(file)
 }
 
@@ -133,8 +133,8 @@ impl FileRange {
     pub(super) fn download(&self) -> crate::access_log::Download<'_> {
         crate::access_log::Download {
             port: "hub",
-            model: self.artifact.model(),
-            name: &self.artifact.manifest().files[self.index].path,
+            model: self.copy.model(),
+            name: &self.copy.manifest().files[self.index].path,
             range: self.range.clone(),
         }
     }

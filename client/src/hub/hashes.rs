@@ -62,19 +62,19 @@ impl Pending {
 }
 
 /// Identifies a published file's content. `None` if its manifest has a digest, or the copy has gone.
-fn content_key(artifact: &LocalCopy, index: usize) -> Option<Digest> {
-    if artifact.manifest().files[index].checksum.is_digest() {
+fn content_key(copy: &LocalCopy, index: usize) -> Option<Digest> {
+    if copy.manifest().files[index].checksum.is_digest() {
         return None;
     }
     let mut digests = Vec::new();
-    for block in artifact.blocks().of_file(index) {
-        digests.extend_from_slice(artifact.sealed_digest(block)?.as_bytes());
+    for block in copy.blocks().of_file(index) {
+        digests.extend_from_slice(copy.sealed_digest(block)?.as_bytes());
     }
     Some(Digest::sha256(&digests))
 }
 
-fn content_keys(artifact: &LocalCopy) -> impl Iterator<Item = (usize, Digest)> {
-    (0..artifact.manifest().files.len()).filter_map(|index| Some((index, content_key(artifact, index)?)))
+fn content_keys(copy: &LocalCopy) -> impl Iterator<Item = (usize, Digest)> {
+    (0..copy.manifest().files.len()).filter_map(|index| Some((index, content_key(copy, index)?)))
 }
 
 fn thread_count(store: &Store) -> usize {
@@ -110,22 +110,22 @@ impl Hashes {
     }
 
     /// The file's SHA-256, if its manifest has no digest and it has been computed.
-    pub(super) fn get(&self, artifact: &LocalCopy, index: usize) -> Option<Digest> {
-        let key = content_key(artifact, index)?;
+    pub(super) fn get(&self, copy: &LocalCopy, index: usize) -> Option<Digest> {
+        let key = content_key(copy, index)?;
         self.known.lock().get(&key).copied()
     }
 
     /// Starts or joins the hashing of the version. `None` if all of its hashes are known. Blocking.
-    pub(super) fn compute(self: &Arc<Self>, artifact: &Arc<LocalCopy>) -> Option<Pending> {
+    pub(super) fn compute(self: &Arc<Self>, copy: &Arc<LocalCopy>) -> Option<Pending> {
         let missing =
-            Vec::from_iter(content_keys(artifact).filter(|(_, key)| !self.known.lock().contains_key(key)));
+            Vec::from_iter(content_keys(copy).filter(|(_, key)| !self.known.lock().contains_key(key)));
         if missing.is_empty() {
             return None;
         }
         let mut running = self.running.lock();
-        let (started, end) = running.entry(artifact.id).or_insert_with(|| {
+        let (started, end) = running.entry(copy.id).or_insert_with(|| {
             let end = watch::Sender::new(());
-            tokio::spawn(self.clone().run(artifact.clone(), missing, end.clone()));
+            tokio::spawn(self.clone().run(copy.clone(), missing, end.clone()));
             (Instant::now(), end)
         });
         Some(Pending {
@@ -136,12 +136,12 @@ impl Hashes {
 
     async fn run(
         self: Arc<Self>,
-        artifact: Arc<LocalCopy>,
+        copy: Arc<LocalCopy>,
         files: Vec<(usize, Digest)>,
         waiters: watch::Sender<()>,
     ) {
         let hash = async |(index, key)| {
-            if let Some(digest) = self.hash(&artifact, index, &waiters).await {
+            if let Some(digest) = self.hash(&copy, index, &waiters).await {
                 self.known.lock().insert(key, digest);
             }
         };
@@ -150,22 +150,17 @@ impl Hashes {
             .await;
         let (_slot, this) = (self.threads.acquire().await, self.clone());
         let _ = blocking(move || this.save()).await;
-        self.running.lock().remove(&artifact.id);
+        self.running.lock().remove(&copy.id);
     }
 
     /// Computes one file's SHA-256. `None` if the copy is damaged or gone.
-    async fn hash(
-        &self,
-        artifact: &Arc<LocalCopy>,
-        index: usize,
-        waiters: &watch::Sender<()>,
-    ) -> Option<Digest> {
+    async fn hash(&self, copy: &Arc<LocalCopy>, index: usize, waiters: &watch::Sender<()>) -> Option<Digest> {
         let (mut hasher, mut bytes) = (Hasher::new(&aws_lc_rs::digest::SHA256), Vec::new());
-        for block in artifact.blocks().of_file(index) {
-            let (_slot, artifact) = (self.threads.acquire().await, artifact.clone());
+        for block in copy.blocks().of_file(index) {
+            let (_slot, copy) = (self.threads.acquire().await, copy.clone());
             let step = move || {
-                if !artifact.read_published(block, &mut bytes) {
-                    artifact.suspect(block);
+                if !copy.read_published(block, &mut bytes) {
+                    copy.suspect(block);
                     return None;
                 }
                 hasher.update(&bytes);
@@ -188,11 +183,11 @@ impl Hashes {
     /// Forgets the files that the store no longer has, and stores the rest. Blocking.
     fn save(&self) {
         let _writer = self.writer.lock();
-        let artifacts = self.store.artifacts();
+        let copies = self.store.copies();
         let keys = HashSet::<_>::from_iter(
-            artifacts
+            copies
                 .iter()
-                .flat_map(|artifact| content_keys(artifact))
+                .flat_map(|copy| content_keys(copy))
                 .map(|(_, key)| key),
         );
         let bytes = {

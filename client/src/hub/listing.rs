@@ -23,7 +23,7 @@ const MAX_CARD_BYTES: u64 = 1 << 20;
 
 /// One staged version of a commit.
 pub(super) struct Part {
-    pub(super) artifact: Arc<LocalCopy>,
+    pub(super) copy: Arc<LocalCopy>,
     /// The sealed root, in hex.
     pub(super) root: String,
 }
@@ -108,10 +108,8 @@ fn card(parts: &[Part]) -> Option<String> {
     let (part, index) = parts
         .iter()
         .find_map(|part| Some((part, part.find("README.md")?)))?;
-    let (mut file, mut card) = (part.artifact.open_published(index).ok()?, Vec::new());
-    let end = part.artifact.manifest().files[index]
-        .size_bytes
-        .min(MAX_CARD_BYTES);
+    let (mut file, mut card) = (part.copy.open_published(index).ok()?, Vec::new());
+    let end = part.copy.manifest().files[index].size_bytes.min(MAX_CARD_BYTES);
     while (card.len() as u64) < end {
         card.extend_from_slice(file.read(card.len() as u64..end).ok()?);
     }
@@ -121,7 +119,7 @@ fn card(parts: &[Part]) -> Option<String> {
 impl Part {
     /// The index of the file in the manifest.
     pub(super) fn find(&self, path: &str) -> Option<usize> {
-        self.artifact
+        self.copy
             .manifest()
             .files
             .iter()
@@ -148,9 +146,9 @@ impl<'a> Listing<'a> {
             files.insert(&*file.path, (file.size_bytes, Checksum::parse(&file.checksum)));
         }
         for part in parts.iter().rev() {
-            for (index, file) in part.artifact.manifest().files.iter().enumerate() {
+            for (index, file) in part.copy.manifest().files.iter().enumerate() {
                 let checksum = hashes
-                    .get(&part.artifact, index)
+                    .get(&part.copy, index)
                     .map_or_else(|| file.checksum.clone(), Checksum::Sha256);
                 files.insert(&file.path, (file.size_bytes, checksum));
             }

@@ -363,12 +363,9 @@ impl Hub {
     /// The versions that are still in the store. Blocking.
     fn parts(&self, versions: &[Entry]) -> Vec<Part> {
         let part = |entry: &Entry| {
-            let artifact = self
-                .store
-                .find(&entry.model)
-                .filter(|artifact| artifact.is_published())?;
-            let root = artifact.published_seal()?.root.to_string();
-            Some(Part { artifact, root })
+            let copy = self.store.find(&entry.model).filter(|copy| copy.is_published())?;
+            let root = copy.published_seal()?.root.to_string();
+            Some(Part { copy, root })
         };
         versions.iter().filter_map(part).collect()
     }
@@ -407,7 +404,7 @@ impl Hub {
                 return Reply::unavailable("a copy was removed meanwhile. Try again");
             }
             // Count the listing as a use, because a client that has the files in its own cache requests nothing else.
-            parts.iter().for_each(|part| part.artifact.note_use());
+            parts.iter().for_each(|part| part.copy.note_use());
             let mut listing = Listing::new(&offer, &parts, &hub.hashes);
             if needs_hashes && listing.lacks_hashes() {
                 return Reply::unavailable("this node's copy is damaged or has just changed. Try again");
@@ -433,7 +430,7 @@ impl Hub {
             Vec::from_iter(
                 hub.parts(&versions)
                     .iter()
-                    .filter_map(|part| hub.hashes.compute(&part.artifact)),
+                    .filter_map(|part| hub.hashes.compute(&part.copy)),
             )
         };
         let wait = async |pending: Pending| match required {
@@ -460,8 +457,8 @@ impl Hub {
         let (repo, commit) = (offer.repo.clone(), offer.commit.clone());
         let catalog = self.publisher.catalog();
         let has_file = |entry: &Entry| {
-            let artifact = self.store.find(&entry.model);
-            artifact.is_some_and(|artifact| artifact.manifest().files.iter().any(|file| file.path == path))
+            let copy = self.store.find(&entry.model);
+            copy.is_some_and(|copy| copy.manifest().files.iter().any(|file| file.path == path))
         };
         let is_staged = || {
             let catalog = catalog.borrow().clone();
@@ -532,20 +529,20 @@ impl Hub {
             let part = hub.parts(&[entry]).pop()?;
             let index = part.find(&path)?;
             // Ignore an error here, because opening the file reports it.
-            let reread = part.artifact.check_file(index).unwrap_or_default();
+            let reread = part.copy.check_file(index).unwrap_or_default();
             Some((part, index, reread))
         });
         let Some((part, index, reread)) = look.await.map_err(Reply::unavailable)? else {
             return Ok(None);
         };
         if let Some(ticket) = reread {
-            let checked = part.artifact.checked(ticket, |_| !part.artifact.has_wrong_file());
+            let checked = part.copy.checked(ticket, |_| !part.copy.has_wrong_file());
             let _ = tokio::time::timeout(REREAD_WAIT, checked).await;
         }
         let hashes = self.hashes.clone();
         let reply = self.blocking(move || {
-            part.artifact.seal_if_whole()?;
-            file::reply(&part, index, hashes.get(&part.artifact, index), &headers)
+            part.copy.seal_if_whole()?;
+            file::reply(&part, index, hashes.get(&part.copy, index), &headers)
         });
         reply.await.map_err(Reply::unavailable)
     }

@@ -26,7 +26,7 @@ pub(super) struct Mover {
 impl Mover {
     fn task(&self, job: AcquireJob) -> AcquireTask {
         AcquireTask {
-            artifact: job.artifact,
+            copy: job.copy,
             sources: job.sources,
             allow: self.allow.clone().within(job.live.scope.clone()),
             expected_seal: job.expected_seal,
@@ -126,7 +126,7 @@ impl Transfer for Mover {
         Box::pin(async move {
             swarm
                 .replicate(
-                    job.artifact,
+                    job.copy,
                     job.peers,
                     job.seal,
                     (job.live.counters.clone(), job.live.savings.clone()),

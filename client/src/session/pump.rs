@@ -86,7 +86,7 @@ pub(crate) async fn pump(
         let (mut due, live) = facts.reports.take_due(&mut cursor);
         for report in due.iter_mut().filter(|r| r.outcome() == pb::TaskOutcome::Staged) {
             let model = ModelRef::from(report.model.clone().unwrap_or_default());
-            let state = facts.store.find(&model).map(|artifact| artifact.state());
+            let state = facts.store.find(&model).map(|copy| copy.state());
             if matches!(state, Some(CopyState::Staged { .. })) {
                 // The leader updates its inventory from this report, so any later loss must count as a change.
                 said.entry(model)
@@ -224,18 +224,18 @@ async fn send_holdings(
 
 fn inventory(store: &Store) -> Vec<pb::Holding> {
     let lines = store.holdings().into_iter().map(|holding| {
-        let artifact = store.find(&holding.model);
-        let damaged = artifact.as_ref().filter(|_| holding.state == CopyState::Partial);
+        let copy = store.find(&holding.model);
+        let damaged = copy.as_ref().filter(|_| holding.state == CopyState::Partial);
         let damage = damaged
-            .and_then(|artifact| artifact.damage())
+            .and_then(|copy| copy.damage())
             .map(|(reason, id)| pb::Damage { reason, id });
         pb::Holding {
             damage,
-            verified_bytes: artifact
+            verified_bytes: copy
                 .as_ref()
-                .map_or(holding.verified_bytes, |artifact| artifact.stored_bytes()),
-            usage: artifact.as_ref().and_then(|artifact| artifact.usage()),
-            refused_pins: artifact.map_or_default(|artifact| artifact.refused_pins()),
+                .map_or(holding.verified_bytes, |copy| copy.stored_bytes()),
+            usage: copy.as_ref().and_then(|copy| copy.usage()),
+            refused_pins: copy.map_or_default(|copy| copy.refused_pins()),
             ..wire_holding(holding)
         }
     });

@@ -40,12 +40,12 @@ pub(super) fn disk_failure(code: &str, error: &dyn std::error::Error) -> TaskFai
     }
 }
 
-pub(super) fn blocks_lost(artifact: &LocalCopy) -> TaskFailure {
-    let missing = artifact.blocks().len() - artifact.have_count();
+pub(super) fn blocks_lost(copy: &LocalCopy) -> TaskFailure {
+    let missing = copy.blocks().len() - copy.have_count();
     let message = format!(
         "{missing} blocks of {} are missing although they were read: they were found damaged meanwhile, and will be \
          read again; check the disk",
-        artifact.model()
+        copy.model()
     );
     TaskFailure::transient(Code::BlocksLost, message)
 }
@@ -294,15 +294,12 @@ impl Context {
 
     /// Durably discards the given held blocks.
     pub(super) async fn forget_held(&self, held: Vec<u32>) -> Result<(), TaskFailure> {
-        let Some(artifact) = self.sink.copy().filter(|_| !held.is_empty()).cloned() else {
+        let Some(copy) = self.sink.copy().filter(|_| !held.is_empty()).cloned() else {
             return Ok(());
         };
         self.on_disk(move || {
-            artifact.forget(&held).map_err(|e| {
-                let message = format!(
-                    "cannot discard blocks of {} that proved wrong: {e}",
-                    artifact.model()
-                );
+            copy.forget(&held).map_err(|e| {
+                let message = format!("cannot discard blocks of {} that proved wrong: {e}", copy.model());
                 TaskFailure::transient(Code::DiskError, message)
             })
         })

@@ -76,33 +76,29 @@ pub(super) struct Check {
 impl Check {
     /// Starts the verification, or returns `None` if there is nothing to verify. Call it before the file's transfer, or
     /// its first blocks must be read back.
-    pub(super) async fn start(
-        context: &Context,
-        artifact: &Arc<LocalCopy>,
-        file: &SourceFile,
-    ) -> Option<Self> {
+    pub(super) async fn start(context: &Context, copy: &Arc<LocalCopy>, file: &SourceFile) -> Option<Self> {
         let next = file.blocks.start;
         // A repair checks every block against its sealed digest.
-        let is_repair = artifact.sealed_digest(next).is_some();
-        let first = artifact.blocks().locate(next);
+        let is_repair = copy.sealed_digest(next).is_some();
+        let first = copy.blocks().locate(next);
         // Release 0.7.0 published files with the newer kinds of checksum unverified, so a reused file of that kind must
         // be hashed.
-        let has_donor = first.is_some_and(|range| artifact.is_proven_by_donor(range.file));
+        let has_donor = first.is_some_and(|range| copy.is_proven_by_donor(range.file));
         let is_proven = is_repair || (has_donor && !file.checksum.is_new_kind());
         let hasher = context
             .file_check(&file.checksum, file.size_bytes)
             .filter(|_| !is_proven && context.share.is_none())?;
-        let (hasher, next) = artifact.take_checksum(next).unwrap_or((hasher, next));
+        let (hasher, next) = copy.take_checksum(next).unwrap_or((hasher, next));
         *file.digest.0.lock().await = Some(Prefix {
             hasher,
             next,
-            copy: artifact.clone(),
+            copy: copy.clone(),
         });
         // A local source's blocks are hashed before they are written.
         let is_local = matches!(file.location, Location::Path(_));
         Some(Self {
-            copy: artifact.clone(),
-            _recent: (!is_local).then(|| artifact.keep_recent(Reader::Checksum)),
+            copy: copy.clone(),
+            _recent: (!is_local).then(|| copy.keep_recent(Reader::Checksum)),
         })
     }
 
@@ -177,20 +173,19 @@ async fn read_back(context: &Context, file: &SourceFile, mut prefix: Locked) -> 
             let Prefix {
                 hasher,
                 next,
-                copy: artifact,
+                copy: copy,
             } = &mut *prefix;
             let mut hashed = 0u64;
             let mut scratch = [0; limits::HASH_PIECE_BYTES];
-            while *next < end && hashed < limits::HASH_STEP_BYTES && artifact.has(*next) {
-                artifact
-                    .read_pieces(*next, &mut scratch, |piece| hasher.update(piece))
+            while *next < end && hashed < limits::HASH_STEP_BYTES && copy.has(*next) {
+                copy.read_pieces(*next, &mut scratch, |piece| hasher.update(piece))
                     .map_err(|e| {
                         let message = format!(
                             "cannot read back block {next} of '{path}' from staging: {e}; check the disk"
                         );
                         TaskFailure::transient(Code::DiskError, message)
                     })?;
-                let len = u64::from(artifact.blocks().locate(*next).map_or(0, |r| r.len));
+                let len = u64::from(copy.blocks().locate(*next).map_or(0, |r| r.len));
                 // Counted per block, because on a slow disk nothing else shows progress.
                 counters.add_checked(len);
                 hashed += len;

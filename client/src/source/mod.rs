@@ -110,7 +110,7 @@ pub(crate) fn blocking_calls(node: &crate::budget::Limits) -> usize {
 /// The inputs of one download.
 pub(crate) struct AcquireTask {
     /// The staging that receives the bytes.
-    pub artifact: Arc<LocalCopy>,
+    pub copy: Arc<LocalCopy>,
     /// The source of each file, in manifest order.
     pub sources: Sources,
     /// The sources that the node may read.
@@ -130,8 +130,8 @@ pub(crate) async fn download(
     shared: Arc<Shared>,
     cancel: CancellationToken,
 ) -> Result<Seal, TaskFailure> {
-    let (model, sources, expected_seal) = (task.artifact.model().clone(), task.sources, task.expected_seal);
-    let (copy, sink) = (&task.artifact, Sink::Copy(task.artifact.clone()));
+    let (model, sources, expected_seal) = (task.copy.model().clone(), task.sources, task.expected_seal);
+    let (copy, sink) = (&task.copy, Sink::Copy(task.copy.clone()));
     let mut context = Context::new(copy.manifest(), sink, task.allow, task.counters, config, shared);
     context.sealed = expected_seal.is_some();
     let context = Arc::new(context);
@@ -183,18 +183,18 @@ async fn proven(
     copy: &Arc<LocalCopy>,
     expected: Option<Seal>,
 ) -> Result<Option<Seal>, TaskFailure> {
-    let artifact = copy.clone();
+    let local_copy = copy.clone();
     let work = move || {
-        let Some(own) = artifact.seal_if_whole() else {
+        let Some(own) = local_copy.seal_if_whole() else {
             return Ok(None);
         };
-        if matches!(artifact.state(), CopyState::Staged { .. }) {
+        if matches!(local_copy.state(), CopyState::Staged { .. }) {
             return Ok(Some(own));
         }
         if expected != Some(own) {
             return Ok(None);
         }
-        artifact.flush().map_err(|e| disk_failure(e.code(), &e))?;
+        local_copy.flush().map_err(|e| disk_failure(e.code(), &e))?;
         Ok(Some(own))
     };
     context.on_disk(work).await
@@ -409,19 +409,19 @@ async fn seal(
     expected: Option<Seal>,
     carried_over: bool,
 ) -> Result<Seal, TaskFailure> {
-    let artifact = copy.clone();
-    for (index, file) in artifact.manifest().files.iter().enumerate() {
+    let local_copy = copy.clone();
+    for (index, file) in local_copy.manifest().files.iter().enumerate() {
         // Blocks that arrived from peers during the download are as unproven as those that were held before it.
-        let unproven = artifact.unproven(artifact.blocks().of_file(index));
+        let unproven = local_copy.unproven(local_copy.blocks().of_file(index));
         if expected.is_none() && !file.checksum.is_digest() && !unproven.is_empty() {
             context.forget_held(unproven).await?;
-            return Err(blocks_lost(&artifact));
+            return Err(blocks_lost(&local_copy));
         }
     }
     let seal = context
         .on_disk(move || {
-            artifact.flush().map_err(|e| disk_failure(e.code(), &e))?;
-            artifact.seal_if_whole().ok_or_else(|| blocks_lost(&artifact))
+            local_copy.flush().map_err(|e| disk_failure(e.code(), &e))?;
+            local_copy.seal_if_whole().ok_or_else(|| blocks_lost(&local_copy))
         })
         .await?;
     let mut result = compare(seal, expected);

@@ -121,11 +121,10 @@ pub(super) async fn bind(
         .await
 }
 
-fn save(artifact: &LocalCopy, records: &Records) -> Result<(), TaskFailure> {
+fn save(copy: &LocalCopy, records: &Records) -> Result<(), TaskFailure> {
     let bytes = postcard::to_stdvec(records).expect("integers and digests serialize");
-    artifact
-        .check_open()
-        .and_then(|()| durable::write(&artifact.staging_folder().join(FILE_NAME), KIND, &bytes))
+    copy.check_open()
+        .and_then(|()| durable::write(&copy.staging_folder().join(FILE_NAME), KIND, &bytes))
         .map_err(|e| disk_failure(e.code(), &e))
 }
 

@@ -72,7 +72,7 @@ type BaseFile = Option<(Arc<LocalCopy>, usize)>;
 
 /// Receives the uploads for one download.
 pub(crate) struct Inbox {
-    artifact: Arc<LocalCopy>,
+    copy: Arc<LocalCopy>,
     /// The download's context. It is removed when the download ends, after which no write may begin.
     context: RwLock<Option<Arc<Context>>>,
     /// The path and blocks of each pushed file.
@@ -117,7 +117,7 @@ pub(super) fn receive(
 ) -> impl Future<Output = TaskFailure> + use<> {
     let files = files.iter().filter(|file| file.location.is_push());
     let inbox = Arc::new(Inbox {
-        artifact: copy.clone(),
+        copy: copy.clone(),
         context: RwLock::new(Some(context.clone())),
         files: files
             .map(|file| (file.path.clone(), file.blocks.clone()))
@@ -138,7 +138,7 @@ pub(super) fn receive(
             loop {
                 inbox.visitors.closed().await;
                 let obstacle = activity::wait(WaitReason::Source, NO_UPLOAD);
-                inbox.artifact.activity.obstructed(obstacle, patience);
+                inbox.copy.activity.obstructed(obstacle, patience);
                 let is_visited = tokio::time::timeout(patience, inbox.arrival.notified())
                     .await
                     .is_ok();
@@ -155,7 +155,7 @@ pub(super) fn receive(
                     "nobody has uploaded to this node for {} s, and {} has no other source. Run `mooncakectl push` again, \
                      and check that it can reach this node",
                     patience.as_secs(),
-                    inbox.artifact.model()
+                    inbox.copy.model()
                 );
                 TaskFailure::fatal(Code::PushAbandoned, message)
             }
@@ -168,7 +168,7 @@ impl Inboxes {
     pub(crate) async fn visit(&self, secret: &[u8], key: Digest) -> (Arc<Inbox>, impl Send + use<>) {
         let mut inboxes = self.0.subscribe();
         loop {
-            let has_key = |inbox: &&Arc<Inbox>| upload_key(secret, &inbox.artifact.manifest_digest()) == key;
+            let has_key = |inbox: &&Arc<Inbox>| upload_key(secret, &inbox.copy.manifest_digest()) == key;
             let found = inboxes.borrow_and_update().iter().find(has_key).cloned();
             if let Some(inbox) = found {
                 let visit = inbox.visitors.subscribe();
@@ -185,7 +185,7 @@ impl Inbox {
         let files = self.files.iter().map(|(path, blocks)| {
             let mut file = MissingBlocks::default();
             (file.path, file.first_block) = (path.clone(), blocks.start);
-            for block in blocks.clone().filter(|block| !self.artifact.has(*block)) {
+            for block in blocks.clone().filter(|block| !self.copy.has(*block)) {
                 match file.blocks.last_mut() {
                     Some(run) if run.end == block => run.end += 1,
                     _ => file.blocks.push(block..block + 1),
@@ -204,7 +204,7 @@ impl Inbox {
         let is_usable = |other: &&Arc<LocalCopy>| {
             other.is_published() && other.damage().is_none() && context.allow.sees(&other.model().model_id)
         };
-        for other in store.artifacts().iter().filter(is_usable) {
+        for other in store.copies().iter().filter(is_usable) {
             for (index, file) in other.manifest().files.iter().enumerate() {
                 if let Checksum::Sha256(digest) = &file.checksum
                     && let Some(place) = found.get_mut(digest)
@@ -219,14 +219,14 @@ impl Inbox {
             requests: context.shared.limits.push_requests(),
             ..Default::default()
         };
-        (plan.block_size_bytes, plan.files) = (self.artifact.blocks().block_size(), self.missing());
+        (plan.block_size_bytes, plan.files) = (self.copy.blocks().block_size(), self.missing());
         *self.base.lock() = base;
         Ok(plan)
     }
 
     /// Validates a block's header, and returns the block's size in bytes.
     pub(crate) fn check(&self, header: BlockHeader) -> Result<usize, Refusal> {
-        let range = self.artifact.blocks().locate(header.block);
+        let range = self.copy.blocks().locate(header.block);
         let len = range.map(|range| range.len).filter(|len| header.len <= *len);
         Ok(len.ok_or(Refusal::Invalid)? as usize)
     }
@@ -238,15 +238,11 @@ impl Inbox {
         bytes: Buffer,
         decoder: Arc<Mutex<Decoder>>,
     ) -> Result<(), Refusal> {
-        let (len, artifact, base) = (
-            self.check(header)?,
-            self.artifact.clone(),
-            self.base.lock().clone(),
-        );
+        let (len, copy, base) = (self.check(header)?, self.copy.clone(), self.base.lock().clone());
         let write = move || {
             let mut block = bytes;
             if block.len() < len {
-                let mut decoded = artifact.resources().buffers.take(len);
+                let mut decoded = copy.resources().buffers.take(len);
                 decoded.grow_to(len).fill(0);
                 let mut read_base = |at: Location, bytes: &mut [u8]| match base.get(at.file as usize) {
                     Some(Some((model, file))) => model.read_at(*file, at.offset, bytes),
@@ -259,7 +255,7 @@ impl Inbox {
             if crc32fast::hash(&block) != header.crc {
                 return Err(undecodable());
             }
-            let written = artifact.write(header.block, block.into(), None);
+            let written = copy.write(header.block, block.into(), None);
             written.map(drop).map_err(|e| disk_failure(e.code(), &e))
         };
         let (context, writing) = {

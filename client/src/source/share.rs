@@ -17,7 +17,7 @@ pub(crate) async fn download(
     shared: Arc<Shared>,
     cancel: CancellationToken,
 ) -> Result<(), TaskFailure> {
-    let (copy, sink) = (&task.artifact, Sink::Copy(task.artifact.clone()));
+    let (copy, sink) = (&task.copy, Sink::Copy(task.copy.clone()));
     let mut context = Context::new(copy.manifest(), sink, task.allow, task.counters, config, shared);
     context.share = Some(blocks);
     let (context, mut files) = (Arc::new(context), JoinSet::new());

@@ -42,7 +42,7 @@ impl Store {
             model: Box::new(new.model.clone()),
             why,
         })?;
-        if !self.inner.artifacts.lock().contains_key(&new.model) {
+        if !self.inner.copies.lock().contains_key(&new.model) {
             let _model = self.inner.models.lock(&new.model);
             self.look_again(&new.model)?;
         }
@@ -53,7 +53,7 @@ impl Store {
             .insert(manifest_digest, &new.manifest);
         self.take_listed_times(&new, manifest_digest)?;
         self.check(&new.model, Depth::Changed, &|_| true)?;
-        let existing = self.inner.artifacts.lock().get(&new.model).cloned();
+        let existing = self.inner.copies.lock().get(&new.model).cloned();
         let is_new =
             existing.is_none_or(|copy| !copy.is_published() && copy.manifest_digest() != manifest_digest);
         let salvageable = reusable.salvageable.as_ref().filter(|_| is_new);
@@ -66,7 +66,7 @@ impl Store {
     /// happens when restored or rebuilt masters list the source again.
     fn take_listed_times(&self, new: &NewCopy, manifest_digest: Digest) -> Result<(), StoreError> {
         let _model = self.inner.models.lock(&new.model);
-        let old = self.inner.artifacts.lock().get(&new.model).cloned();
+        let old = self.inner.copies.lock().get(&new.model).cloned();
         let Some(old) = old.filter(|old| {
             old.is_published()
                 && old.manifest_digest() != manifest_digest
@@ -96,71 +96,68 @@ impl Store {
         reusable: &Reusable,
         salvage: Salvage,
     ) -> Result<Arc<LocalCopy>, StoreError> {
-        let existing = self.inner.artifacts.lock().get(&new.model).cloned();
-        if let Some(artifact) = existing {
-            let same_manifest = artifact.manifest_digest() == manifest_digest;
+        let existing = self.inner.copies.lock().get(&new.model).cloned();
+        if let Some(copy) = existing {
+            let same_manifest = copy.manifest_digest() == manifest_digest;
             let same = same_manifest
-                && artifact.blocks().block_size() == new.block_size
-                && artifact.algorithm() == new.algorithm;
-            if artifact.is_published() {
+                && copy.blocks().block_size() == new.block_size
+                && copy.algorithm() == new.algorithm;
+            if copy.is_published() {
                 if !same_manifest {
                     return Err(StoreError::FinalFolderExists {
-                        path: artifact.final_path().to_owned(),
+                        path: copy.final_path().to_owned(),
                     });
                 }
-                self.renew(&artifact, new.generation)?;
-                if artifact.damage().is_some() {
-                    artifact.abandon_repair();
-                    self.plan_repair(&artifact);
+                self.renew(&copy, new.generation)?;
+                if copy.damage().is_some() {
+                    copy.abandon_repair();
+                    self.plan_repair(&copy);
                 }
-                return Ok(artifact);
-            } else if same && artifact.resume()? {
-                self.renew(&artifact, new.generation)?;
+                return Ok(copy);
+            } else if same && copy.resume()? {
+                self.renew(&copy, new.generation)?;
                 let _space = self.inner.space.lock();
-                self.prepare(&artifact)?;
-                return Ok(artifact);
-            } else if artifact.close("it was begun again") {
-                self.inner.artifacts.lock().remove(&new.model);
+                self.prepare(&copy)?;
+                return Ok(copy);
+            } else if copy.close("it was begun again") {
+                self.inner.copies.lock().remove(&new.model);
                 if same_manifest && same {
                     tracing::info!(model = %new.model, "staging is opened again from its journal");
                 } else {
                     tracing::info!(model = %new.model, "staging of another manifest or layout is removed");
-                    recover::discard(&self.inner.plumbing, artifact.layout.staging_path())?;
+                    recover::discard(&self.inner.plumbing, copy.layout.staging_path())?;
                 }
                 self.inner.plumbing.bump();
             } else {
                 // The copy was published after the check above.
                 return if same_manifest {
-                    Ok(artifact)
+                    Ok(copy)
                 } else {
                     Err(StoreError::FinalFolderExists {
-                        path: artifact.final_path().to_owned(),
+                        path: copy.final_path().to_owned(),
                     })
                 };
             }
         }
-        let artifact = Arc::new(self.open_staging(new, salvage)?);
-        self.allocate_as_clones(&artifact, reusable);
+        let copy = Arc::new(self.open_staging(new, salvage)?);
+        self.allocate_as_clones(&copy, reusable);
         let space = self.inner.space.lock();
-        let prepared = self.prepare(&artifact);
-        if prepared.is_err() && artifact.rehashed() {
+        let prepared = self.prepare(&copy);
+        if prepared.is_err() && copy.rehashed() {
             drop(space);
             // The journal is empty, so nothing is lost.
-            artifact.close("it could not be prepared");
-            recover::discard(&self.inner.plumbing, artifact.layout.staging_path())?;
+            copy.close("it could not be prepared");
+            recover::discard(&self.inner.plumbing, copy.layout.staging_path())?;
         } else {
-            self.inner
-                .artifacts
-                .lock()
-                .insert(new.model.clone(), artifact.clone());
+            self.inner.copies.lock().insert(new.model.clone(), copy.clone());
             self.inner.plumbing.bump();
         }
-        prepared.map(|()| artifact)
+        prepared.map(|()| copy)
     }
 
     /// Loads a published copy that could not be examined when the store was opened.
     pub(super) fn look_again(&self, model: &ModelRef) -> Result<Option<Arc<LocalCopy>>, StoreError> {
-        if let Some(known) = self.inner.artifacts.lock().get(model) {
+        if let Some(known) = self.inner.copies.lock().get(model) {
             return Ok(Some(known.clone()));
         }
         self.load_published(model)
@@ -169,17 +166,14 @@ impl Store {
     fn load_published(&self, model: &ModelRef) -> Result<Option<Arc<LocalCopy>>, StoreError> {
         let plumbing = &self.inner.plumbing;
         let record = plumbing.own.join(STAGED).join(naming::key(model));
-        let Some(artifact) = recover::staged(plumbing, &record, None)? else {
+        let Some(copy) = recover::staged(plumbing, &record, None)? else {
             return Ok(None);
         };
-        let artifact = Arc::new(artifact);
-        self.inner
-            .artifacts
-            .lock()
-            .insert(model.clone(), artifact.clone());
-        plumbing.checkers.wake(&artifact);
+        let copy = Arc::new(copy);
+        self.inner.copies.lock().insert(model.clone(), copy.clone());
+        plumbing.checkers.wake(&copy);
         plumbing.bump();
-        Ok(Some(artifact))
+        Ok(Some(copy))
     }
 
     /// Creates or opens the staging directory, with its record and journal.
@@ -228,32 +222,32 @@ impl Store {
     }
 
     /// Reserves the space and creates the files, once per handle.
-    fn prepare(&self, artifact: &LocalCopy) -> Result<(), StoreError> {
-        if artifact.if_staging(|staging| staging.is_prepared()) != Some(false) {
+    fn prepare(&self, copy: &LocalCopy) -> Result<(), StoreError> {
+        if copy.if_staging(|staging| staging.is_prepared()) != Some(false) {
             return Ok(());
         }
-        self.check_limit(artifact)?;
-        let needed_bytes = self.check_space(artifact)?;
+        self.check_limit(copy)?;
+        let needed_bytes = self.check_space(copy)?;
         crash::step("begin::before_tree");
-        let (data, files) = artifact.dir.staging_tree();
+        let (data, files) = copy.dir.staging_tree();
         let sparse = tree::create(data, files).map_err(|(what, path, e)| {
             if error::io_code(&e) == "disk_full" && e.kind() != std::io::ErrorKind::FileTooLarge {
-                return self.disk_full(artifact, needed_bytes, self.free_bytes().unwrap_or(0));
+                return self.disk_full(copy, needed_bytes, self.free_bytes().unwrap_or(0));
             }
-            io_error(what, artifact.folder().join(path))(e)
+            io_error(what, copy.folder().join(path))(e)
         })?;
         crash::step("begin::after_tree");
         self.inner
             .has_sparse_files
             .fetch_or(!sparse.is_empty(), Ordering::SeqCst);
-        let mut state = artifact.locks.state();
-        let files = artifact.layout.files().iter().enumerate();
+        let mut state = copy.locks.state();
+        let files = copy.layout.files().iter().enumerate();
         let blocks = files
             .filter(|(_, file)| sparse.contains(&*file.path))
-            .flat_map(|(index, _)| artifact.blocks().of_file(index));
-        let mut unallocated = Unallocated::new(artifact.blocks().len());
+            .flat_map(|(index, _)| copy.blocks().of_file(index));
+        let mut unallocated = Unallocated::new(copy.blocks().len());
         for block in blocks.filter(|block| !state.held().has(*block)) {
-            unallocated.insert(block, artifact.layout.block_range(block).len);
+            unallocated.insert(block, copy.layout.block_range(block).len);
         }
         if let Some(staging) = state.phase.staging() {
             staging.set_prepared(unallocated);
@@ -262,26 +256,26 @@ impl Store {
     }
 
     /// Records the generation of a new task assignment.
-    fn renew(&self, artifact: &LocalCopy, generation: u64) -> Result<(), StoreError> {
-        if artifact.generation() == generation {
+    fn renew(&self, copy: &LocalCopy, generation: u64) -> Result<(), StoreError> {
+        if copy.generation() == generation {
             return Ok(());
         }
         // The journal lock keeps a commit from writing the records meanwhile.
-        let _journal = artifact.locks.journal();
-        if artifact.is_published() {
-            let directory = artifact.locks.directory();
-            let earlier = artifact.generation.swap(generation, Ordering::Relaxed);
-            if !artifact.is_foreign() {
-                let restore = |_: &_| artifact.generation.store(earlier, Ordering::Relaxed);
-                artifact.save_record(&directory).inspect_err(restore)?;
+        let _journal = copy.locks.journal();
+        if copy.is_published() {
+            let directory = copy.locks.directory();
+            let earlier = copy.generation.swap(generation, Ordering::Relaxed);
+            if !copy.is_foreign() {
+                let restore = |_: &_| copy.generation.store(earlier, Ordering::Relaxed);
+                copy.save_record(&directory).inspect_err(restore)?;
             }
         } else {
-            let record = artifact
+            let record = copy
                 .layout
-                .staging_record(generation, &*self.inner.plumbing.manifests.get(&artifact.layout)?);
-            record.write(&artifact.layout.staging_path().join(RECORD))?;
+                .staging_record(generation, &*self.inner.plumbing.manifests.get(&copy.layout)?);
+            record.write(&copy.layout.staging_path().join(RECORD))?;
         }
-        artifact.generation.store(generation, Ordering::Relaxed);
+        copy.generation.store(generation, Ordering::Relaxed);
         self.inner.plumbing.bump();
         Ok(())
     }

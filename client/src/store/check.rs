@@ -49,16 +49,16 @@ impl Store {
     ) -> Result<Option<Arc<LocalCopy>>, StoreError> {
         // Reading can take hours, so the metadata is checked again afterwards.
         for depth in [depth, Depth::Changed] {
-            let Some((artifact, ticket)) = self.queue_check(model, 0..usize::MAX, depth)? else {
+            let Some((copy, ticket)) = self.queue_check(model, 0..usize::MAX, depth)? else {
                 return Ok(None);
             };
-            let result = artifact.work_off(ticket, pace);
-            self.inner.plumbing.checkers.wake(&artifact);
-            if !artifact.is_disowned() {
+            let result = copy.work_off(ticket, pace);
+            self.inner.plumbing.checkers.wake(&copy);
+            if !copy.is_disowned() {
                 result?;
             }
         }
-        Ok(self.find(model).filter(|artifact| artifact.is_published()))
+        Ok(self.find(model).filter(|copy| copy.is_published()))
     }
 
     /// Checks the metadata of the directory and of `files`, and queues the rereads that `depth` requires for the
@@ -70,8 +70,8 @@ impl Store {
         depth: Depth,
     ) -> Result<Started, StoreError> {
         let started = self.queue_check(model, files, depth);
-        if let Some(artifact) = self.find(model) {
-            self.inner.plumbing.checkers.wake(&artifact);
+        if let Some(copy) = self.find(model) {
+            self.inner.plumbing.checkers.wake(&copy);
         }
         started
     }
@@ -80,24 +80,20 @@ impl Store {
     /// copy covers every queued read.
     pub(crate) fn start_check_for_repair(&self, model: &ModelRef) -> Result<Started, StoreError> {
         let started = self.start_check(model, 0..usize::MAX, Depth::Changed)?;
-        let Some((artifact, _)) = started
-            .as_ref()
-            .filter(|(artifact, _)| artifact.damage().is_some())
-        else {
+        let Some((copy, _)) = started.as_ref().filter(|(copy, _)| copy.damage().is_some()) else {
             return Ok(started);
         };
-        let is_bad = |block: &u32| {
-            !artifact.has(*block) && !artifact.checker.covers(Reason::Doubt, *block..*block + 1)
-        };
-        let files = artifact.damaged_files().into_iter();
+        let is_bad =
+            |block: &u32| !copy.has(*block) && !copy.checker.covers(Reason::Doubt, *block..*block + 1);
+        let files = copy.damaged_files().into_iter();
         let bad = Vec::from_iter(
             files
-                .flat_map(|index| artifact.blocks().of_file(index))
+                .flat_map(|index| copy.blocks().of_file(index))
                 .filter(is_bad),
         );
-        artifact.checker.push(bad);
-        self.inner.plumbing.checkers.wake(artifact);
-        Ok(Some((artifact.clone(), artifact.checker.ticket(Reason::Full))))
+        copy.checker.push(bad);
+        self.inner.plumbing.checkers.wake(copy);
+        Ok(Some((copy.clone(), copy.checker.ticket(Reason::Full))))
     }
 
     fn queue_check(
@@ -106,46 +102,46 @@ impl Store {
         files: Range<usize>,
         depth: Depth,
     ) -> Result<Started, StoreError> {
-        let Some(mut artifact) = self.find(model).filter(|artifact| artifact.is_published()) else {
+        let Some(mut copy) = self.find(model).filter(|copy| copy.is_published()) else {
             return Ok(None);
         };
         let mut in_place = Ok(());
         if !broken("check::skip") {
-            match artifact.dir.check_at(artifact.final_path()) {
+            match copy.dir.check_at(copy.final_path()) {
                 Ok(()) => {}
                 Err(Fault::Unknown(error)) => in_place = Err(error),
-                Err(Fault::Wrong(why)) => match self.reopen(&artifact, &why)? {
-                    Some(other) => artifact = other,
+                Err(Fault::Wrong(why)) => match self.reopen(&copy, &why)? {
+                    Some(other) => copy = other,
                     None => return Ok(None),
                 },
             }
-            let files = files.start..files.end.min(artifact.layout.files().len());
+            let files = files.start..files.end.min(copy.layout.files().len());
             self.inner
                 .plumbing
                 .checked_files
                 .fetch_add(files.len() as u64, Ordering::Relaxed);
-            let looked = files.into_iter().try_for_each(|index| artifact.look(index));
+            let looked = files.into_iter().try_for_each(|index| copy.look(index));
             if depth == Depth::Full {
-                artifact.checker.push_all(artifact.blocks().len());
+                copy.checker.push_all(copy.blocks().len());
             }
-            artifact.conclude_check(&artifact.locks.directory());
+            copy.conclude_check(&copy.locks.directory());
             in_place.and(looked)?;
         }
-        let ticket = artifact.checker.ticket(match depth {
+        let ticket = copy.checker.ticket(match depth {
             Depth::Changed => Reason::Doubt,
             Depth::Full => Reason::Full,
         });
-        Ok(Some((artifact, ticket)))
+        Ok(Some((copy, ticket)))
     }
 
     /// Closes a copy whose directory is gone, and loads the directory that is at its path now, if any.
-    fn reopen(&self, artifact: &LocalCopy, why: &str) -> Result<Option<Arc<LocalCopy>>, StoreError> {
-        let _model = self.inner.models.lock(artifact.model());
-        if artifact.closed().is_some() {
-            return Ok(self.find(artifact.model()).filter(|other| other.is_published()));
+    fn reopen(&self, copy: &LocalCopy, why: &str) -> Result<Option<Arc<LocalCopy>>, StoreError> {
+        let _model = self.inner.models.lock(copy.model());
+        if copy.closed().is_some() {
+            return Ok(self.find(copy.model()).filter(|other| other.is_published()));
         }
-        self.unlist(artifact, why);
-        self.look_again(artifact.model())
+        self.unlist(copy, why);
+        self.look_again(copy.model())
     }
 
     /// Waits until [`LocalCopy::suspect`] has been called.

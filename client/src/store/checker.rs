@@ -240,13 +240,13 @@ pub(super) struct Checkers {
 }
 
 impl Checkers {
-    pub(super) fn wake(&self, artifact: &Arc<LocalCopy>) {
-        if !artifact.checker.has_waiting() {
+    pub(super) fn wake(&self, copy: &Arc<LocalCopy>) {
+        if !copy.checker.has_waiting() {
             return;
         }
         let (turns, is_stopped) = &mut *self.turns.lock();
-        if !*is_stopped && !turns.iter().any(|other| other.id == artifact.id) {
-            turns.push_back(artifact.clone());
+        if !*is_stopped && !turns.iter().any(|other| other.id == copy.id) {
+            turns.push_back(copy.clone());
             self.woken.notify_one();
         }
     }
@@ -260,18 +260,18 @@ impl Checkers {
     /// The loop of one checker thread.
     pub(super) fn run(&self) {
         let mut buffer = Buffer::default();
-        while let Some(artifact) = self.next(&mut buffer) {
-            let Some(read) = artifact.checker.take() else {
+        while let Some(copy) = self.next(&mut buffer) {
+            let Some(read) = copy.checker.take() else {
                 continue;
             };
-            self.wake(&artifact);
-            if let Err(error) = artifact.run_read(read, &mut buffer)
-                && artifact.closed().is_none()
+            self.wake(&copy);
+            if let Err(error) = copy.run_read(read, &mut buffer)
+                && copy.closed().is_none()
             {
-                tracing::warn!(model = %artifact.model(), %error, "cannot check a published model; retrying");
+                tracing::warn!(model = %copy.model(), %error, "cannot check a published model; retrying");
                 std::thread::sleep(RETRY_PAUSE);
             }
-            self.wake(&artifact);
+            self.wake(&copy);
         }
     }
 

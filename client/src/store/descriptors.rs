@@ -34,7 +34,7 @@ pub(crate) struct Descriptors {
 #[derive(Debug)]
 struct Open {
     file: Arc<File>,
-    artifact: u64,
+    copy: u64,
     is_writable: bool,
     used_at: u64,
 }
@@ -60,11 +60,11 @@ impl Descriptors {
         Some(open.file.clone())
     }
 
-    pub(super) fn insert(&self, artifact: u64, version: u64, file: Arc<File>, access: Access) {
+    pub(super) fn insert(&self, copy: u64, version: u64, file: Arc<File>, access: Access) {
         let key = (version, access == Access::Direct);
         let open = Open {
             file,
-            artifact,
+            copy,
             is_writable: access != Access::Read,
             used_at: self.next_id(),
         };
@@ -88,8 +88,8 @@ impl Descriptors {
     }
 
     /// Closes all cached descriptors of a copy. A file that is being read closes when its last reader is done.
-    pub(crate) fn close_artifact(&self, artifact: u64) {
-        let closed = Vec::from_iter(self.open.lock().extract_if(|_, open| open.artifact == artifact));
+    pub(crate) fn close_copy(&self, copy: u64) {
+        let closed = Vec::from_iter(self.open.lock().extract_if(|_, open| open.copy == copy));
         drop(closed);
     }
 }

@@ -92,7 +92,7 @@ impl Salvage {
     /// Collects the files of `new` that other unpublished copies have finished. The caller must hold no model's lock.
     pub(super) fn collect(store: &Store, new: &NewCopy, salvageable: &Salvageable) -> Self {
         let mut salvage = Self::default();
-        for old in store.artifacts().iter().filter(|copy| !copy.is_published()) {
+        for old in store.copies().iter().filter(|copy| !copy.is_published()) {
             if let Err(error) = salvage.take_from(store, old, new, salvageable) {
                 tracing::warn!(model = %old.model(), %error, "cannot reuse the files of an earlier download");
             }
@@ -120,7 +120,7 @@ impl Salvage {
         let _model = store.inner.models.lock(old.model());
         let is_current = store
             .inner
-            .artifacts
+            .copies
             .lock()
             .get(old.model())
             .is_some_and(|it| Arc::ptr_eq(it, old));
@@ -137,7 +137,7 @@ impl Salvage {
         if let Some(rest) = recover::staging(&store.inner.plumbing, layout.staging_path())? {
             store
                 .inner
-                .artifacts
+                .copies
                 .lock()
                 .insert(old.model().clone(), Arc::new(rest));
             store.inner.plumbing.bump();

@@ -18,12 +18,12 @@ pub(crate) struct HeldJournal {
 
 impl HeldJournal {
     /// Returns once the lock is held.
-    pub(crate) fn of(artifact: &Arc<LocalCopy>) -> Self {
-        let artifact = artifact.clone();
+    pub(crate) fn of(copy: &Arc<LocalCopy>) -> Self {
+        let copy = copy.clone();
         let (locked, lock) = mpsc::channel();
         let (release, until) = mpsc::channel::<()>();
         let holder = std::thread::spawn(move || {
-            let journal = artifact.locks.journal();
+            let journal = copy.locks.journal();
             locked.send(()).unwrap();
             let _ = until.recv();
             drop(journal);

@@ -148,7 +148,7 @@ struct Inner {
     store_id: String,
     fences: Fences,
     /// The copies in the store. This lock is held briefly, and never across I/O.
-    artifacts: Mutex<BTreeMap<ModelRef, Arc<LocalCopy>>>,
+    copies: Mutex<BTreeMap<ModelRef, Arc<LocalCopy>>>,
     /// Held while a model's directories are created or removed.
     models: ModelLocks,
     /// Makes checking for space and reserving it atomic.
@@ -174,7 +174,7 @@ impl Store {
         let (plumbing, store_id) = recover::open_root(config, resources)?;
         let plumbing = Arc::new(plumbing);
         let fences = Fences::open(plumbing.own.join("fences")).map_err(StoreError::with_remedy)?;
-        let artifacts = recover::artifacts(&plumbing)?;
+        let copies = recover::copies(&plumbing)?;
 
         let mut threads = Vec::new();
         let mut spawn = |name: &str, run: Box<dyn FnOnce() + Send>| {
@@ -192,16 +192,14 @@ impl Store {
             let plumbing = plumbing.clone();
             spawn("store-checker", Box::new(move || plumbing.checkers.run()))?;
         }
-        artifacts
-            .values()
-            .for_each(|artifact| plumbing.checkers.wake(artifact));
-        let rescan: Vec<_> = artifacts.values().cloned().collect();
+        copies.values().for_each(|copy| plumbing.checkers.wake(copy));
+        let rescan: Vec<_> = copies.values().cloned().collect();
         let stop = plumbing.clone();
         spawn(
             "store-rescan",
             Box::new(move || {
-                for artifact in rescan {
-                    artifact.rescan(&|| stop.stopped());
+                for copy in rescan {
+                    copy.rescan(&|| stop.stopped());
                 }
             }),
         )?;
@@ -210,7 +208,7 @@ impl Store {
                 plumbing,
                 store_id,
                 fences,
-                artifacts: Mutex::new(artifacts),
+                copies: Mutex::new(copies),
                 models: ModelLocks::default(),
                 space: Mutex::default(),
                 has_sparse_files: AtomicBool::new(false),
@@ -223,9 +221,9 @@ impl Store {
     /// not staged. Blocking.
     pub(crate) fn wait_for_rereads(&self) {
         let deadline = Instant::now() + OPEN_WAIT;
-        for artifact in self.artifacts() {
-            let ticket = artifact.checker.ticket(Reason::Doubt);
-            artifact.checker.wait_until(ticket, deadline);
+        for copy in self.copies() {
+            let ticket = copy.checker.ticket(Reason::Doubt);
+            copy.checker.wait_until(ticket, deadline);
         }
     }
 
@@ -280,41 +278,41 @@ impl Store {
         self.inner.fences.obey(model, fence)
     }
 
-    /// Like [`Store::artifacts`], but takes no copy's lock. It therefore includes disowned copies, whose directory was
+    /// Like [`Store::copies`], but takes no copy's lock. It therefore includes disowned copies, whose directory was
     /// replaced by one that does not hold the model.
     fn listed(&self) -> Vec<Arc<LocalCopy>> {
-        Vec::from_iter(self.inner.artifacts.lock().values().cloned())
+        Vec::from_iter(self.inner.copies.lock().values().cloned())
     }
 
     /// Every copy, including staging whose handle is closed.
-    pub(crate) fn artifacts(&self) -> Vec<Arc<LocalCopy>> {
-        let mut artifacts = self.listed();
-        artifacts.retain(|artifact| !artifact.is_disowned());
-        artifacts
+    pub(crate) fn copies(&self) -> Vec<Arc<LocalCopy>> {
+        let mut copies = self.listed();
+        copies.retain(|copy| !copy.is_disowned());
+        copies
     }
 
     /// The local inventory.
     pub fn holdings(&self) -> Vec<Holding> {
-        let artifacts = self.artifacts();
-        artifacts
+        let copies = self.copies();
+        copies
             .iter()
             .filter(|a| a.closed().is_none())
             .map(|a| self.holding_of(a))
             .collect()
     }
 
-    fn holding_of(&self, artifact: &LocalCopy) -> Holding {
+    fn holding_of(&self, copy: &LocalCopy) -> Holding {
         // Read this first: if the rehash has ended, the values read below include all of its results.
-        let rehashing = !artifact.rehashed();
+        let rehashing = !copy.rehashed();
         Holding {
-            model: artifact.model().clone(),
-            generation: artifact.generation(),
-            manifest_digest: artifact.manifest_digest(),
-            state: artifact.state(),
-            verified_bytes: artifact.verified_bytes(),
-            verified_blocks: artifact.have_count(),
-            seal: artifact.seal_if_whole(),
-            fence: self.inner.fences.of(artifact.model()),
+            model: copy.model().clone(),
+            generation: copy.generation(),
+            manifest_digest: copy.manifest_digest(),
+            state: copy.state(),
+            verified_bytes: copy.verified_bytes(),
+            verified_blocks: copy.have_count(),
+            seal: copy.seal_if_whole(),
+            fence: self.inner.fences.of(copy.model()),
             rehashing,
         }
     }
@@ -322,7 +320,7 @@ impl Store {
     /// The model's copy, in staging or published. `None` if there is none or its handle is closed.
     pub fn find(&self, model: &ModelRef) -> Option<Arc<LocalCopy>> {
         self.inner
-            .artifacts
+            .copies
             .lock()
             .get(model)
             .filter(|a| a.closed().is_none())
@@ -341,27 +339,27 @@ impl Store {
 
     /// Closes a copy whose files are deleted or about to be, and removes it from the store's list. The caller holds the
     /// model's lock.
-    fn unlist(&self, artifact: &LocalCopy, why: &str) {
-        let locks = artifact.locks.journal_and_directory();
-        let was_published = artifact.is_published();
-        artifact.close_state(why.to_owned());
+    fn unlist(&self, copy: &LocalCopy, why: &str) {
+        let locks = copy.locks.journal_and_directory();
+        let was_published = copy.is_published();
+        copy.close_state(why.to_owned());
         drop(locks);
         if was_published {
-            artifact.abandon_repair();
+            copy.abandon_repair();
         }
-        self.inner.artifacts.lock().remove(artifact.model());
+        self.inner.copies.lock().remove(copy.model());
         self.inner.plumbing.bump();
     }
 
     /// Removes a model's staging. Does nothing if the model is published or unknown.
     pub fn remove_staging(&self, model: &ModelRef) -> Result<(), StoreError> {
         let _model = self.inner.models.lock(model);
-        let Some(artifact) = self.inner.artifacts.lock().get(model).cloned() else {
+        let Some(copy) = self.inner.copies.lock().get(model).cloned() else {
             return Ok(());
         };
-        if artifact.close("it was removed") {
-            self.inner.artifacts.lock().remove(model);
-            recover::discard(&self.inner.plumbing, artifact.layout.staging_path())?;
+        if copy.close("it was removed") {
+            self.inner.copies.lock().remove(model);
+            recover::discard(&self.inner.plumbing, copy.layout.staging_path())?;
             self.inner.plumbing.bump();
         }
         Ok(())
@@ -373,14 +371,14 @@ impl Store {
         max_age: Duration,
         wanted: impl Fn(&ModelRef) -> bool,
     ) -> Vec<ModelRef> {
-        let artifacts = self.artifacts();
+        let copies = self.copies();
         let mut removed = Vec::new();
-        for artifact in artifacts {
-            if artifact.is_published() || wanted(artifact.model()) {
+        for copy in copies {
+            if copy.is_published() || wanted(copy.model()) {
                 continue;
             }
             let touched = |name| {
-                fs::metadata(artifact.layout.staging_path().join(name))
+                fs::metadata(copy.layout.staging_path().join(name))
                     .and_then(|m| m.modified())
                     .ok()
             };
@@ -390,12 +388,12 @@ impl Store {
             if age.is_none_or(|age| age < max_age) {
                 continue;
             }
-            match self.remove_staging(artifact.model()) {
+            match self.remove_staging(copy.model()) {
                 Ok(()) => {
-                    tracing::info!(model = %artifact.model(), age_s = age.map(|a| a.as_secs()), "staging expired");
-                    removed.push(artifact.model().clone());
+                    tracing::info!(model = %copy.model(), age_s = age.map(|a| a.as_secs()), "staging expired");
+                    removed.push(copy.model().clone());
                 }
-                Err(error) => tracing::warn!(model = %artifact.model(), %error, "expired staging stays"),
+                Err(error) => tracing::warn!(model = %copy.model(), %error, "expired staging stays"),
             }
         }
         removed

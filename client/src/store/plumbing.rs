@@ -132,15 +132,15 @@ impl StoreContext {
         }
     }
 
-    /// Queues `artifact` for the flusher, because it has verified blocks to journal.
-    pub(super) fn dirty(&self, artifact: &Arc<LocalCopy>) {
+    /// Queues `copy` for the flusher, because it has verified blocks to journal.
+    pub(super) fn dirty(&self, copy: &Arc<LocalCopy>) {
         let mut budget = self.budget.lock();
         // Wake the flusher only for the first pending block or an urgent flush. Otherwise its deadline is already
         // right.
         let wake = budget.dirty_since.is_none() || self.is_urgent(&budget);
         budget.dirty_since.get_or_insert_with(Instant::now);
-        if !budget.dirty.iter().any(|a| Arc::ptr_eq(a, artifact)) {
-            budget.dirty.push(artifact.clone());
+        if !budget.dirty.iter().any(|a| Arc::ptr_eq(a, copy)) {
+            budget.dirty.push(copy.clone());
         }
         if wake {
             self.work.notify_one();
@@ -199,9 +199,9 @@ impl StoreContext {
             if !dirty.is_empty() {
                 not_before = Instant::now() + LOCKED_RETRY;
                 budget.dirty_since.get_or_insert(not_before);
-                for artifact in dirty {
-                    if !budget.dirty.iter().any(|a| Arc::ptr_eq(a, &artifact)) {
-                        budget.dirty.push(artifact);
+                for copy in dirty {
+                    if !budget.dirty.iter().any(|a| Arc::ptr_eq(a, &copy)) {
+                        budget.dirty.push(copy);
                     }
                 }
             }
@@ -211,16 +211,16 @@ impl StoreContext {
 
 /// Flushes the copies concurrently. Unless this is the last flush, it skips and returns those whose journal is locked,
 /// so that a long commit does not delay the others. A failure closes its copy, whose next writer gets the error.
-fn flush_all(artifacts: Vec<Arc<LocalCopy>>, is_last: bool) -> Vec<Arc<LocalCopy>> {
+fn flush_all(copies: Vec<Arc<LocalCopy>>, is_last: bool) -> Vec<Arc<LocalCopy>> {
     let skipped = Mutex::new(Vec::new());
-    let workers = artifacts
+    let workers = copies
         .first()
         .map_or(1, |copy| copy.resources().limits.disk_workers());
-    let Ok(()) = bulk::in_parallel(workers, &artifacts, |artifact, _| {
+    let Ok(()) = bulk::in_parallel(workers, &copies, |local_copy, _| {
         if is_last {
-            let _ = artifact.flush();
-        } else if artifact.try_flush().is_none() {
-            skipped.lock().push(artifact.clone());
+            let _ = local_copy.flush();
+        } else if local_copy.try_flush().is_none() {
+            skipped.lock().push(local_copy.clone());
         }
         Ok::<_, !>(())
     });

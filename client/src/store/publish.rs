@@ -97,7 +97,7 @@ impl LocalCopy {
             tracing::info!(model = %self.model(), path = %self.final_path().display(), root = %seal.root, "model staged");
         }
         // The cached descriptors were opened for writing.
-        self.plumbing.descriptors.close_artifact(self.id);
+        self.plumbing.descriptors.close_copy(self.id);
         self.bump();
         self.plumbing.bump();
         Ok(())

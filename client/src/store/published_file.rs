@@ -19,7 +19,7 @@ use std::{
 
 /// A verifying reader of one published file. It keeps one version of the file open, which also prevents eviction.
 pub(crate) struct PublishedFile {
-    artifact: Arc<LocalCopy>,
+    copy: Arc<LocalCopy>,
     version: Arc<Version>,
     file: File,
     /// The verified piece that was read last, and its offset.
@@ -56,7 +56,7 @@ impl LocalCopy {
         let version = version.ok_or_else(|| io::Error::other("this node's copy is damaged"))?;
         Ok(PublishedFile {
             file: self.dir.open_version(&version, false)?,
-            artifact: self.clone(),
+            copy: self.clone(),
             version,
             piece: Vec::new(),
             offset: None,
@@ -71,14 +71,14 @@ impl PublishedFile {
         let offset = range.start - range.start % PIECE_BYTES;
         if self.offset != Some(offset) {
             self.offset = None;
-            self.artifact.check_open().map_err(io::Error::other)?;
+            self.copy.check_open().map_err(io::Error::other)?;
             let block = self
-                .artifact
+                .copy
                 .blocks()
                 .overlapping(self.version.index, offset..offset + 1)
                 .start;
             self.load(block, offset)
-                .inspect_err(|_| self.artifact.suspect(block))?;
+                .inspect_err(|_| self.copy.suspect(block))?;
             self.offset = Some(offset);
         }
         Ok(self.loaded(range))
@@ -95,7 +95,7 @@ impl PublishedFile {
         if !self.read_if_noted(offset)? {
             self.verify(block)?;
             if !self.read_if_noted(offset)? {
-                return Err(self.artifact.corrupt(block));
+                return Err(self.copy.corrupt(block));
             }
         }
         Ok(())
@@ -103,27 +103,27 @@ impl PublishedFile {
 
     /// Reads a piece if its CRC is known, and returns whether it matches.
     fn read_if_noted(&mut self, offset: u64) -> io::Result<bool> {
-        let noted = self.artifact.crcs_from(&self.version, offset)[0].load(Ordering::Relaxed);
+        let noted = self.copy.crcs_from(&self.version, offset)[0].load(Ordering::Relaxed);
         Ok(noted != 0 && crc32fast::hash(self.read_piece(offset)?).max(1) == noted)
     }
 
     /// Compares a block with its sealed digest, and notes its CRCs.
     fn verify(&mut self, block: u32) -> io::Result<()> {
-        let (mut hasher, mut crcs) = (self.artifact.algorithm().hasher(), PieceCrcs::default());
-        for offset in bytes_of(self.artifact.layout.block_range(block)).step_by(PIECE_BYTES as usize) {
+        let (mut hasher, mut crcs) = (self.copy.algorithm().hasher(), PieceCrcs::default());
+        for offset in bytes_of(self.copy.layout.block_range(block)).step_by(PIECE_BYTES as usize) {
             let piece = self.read_piece(offset)?;
             crcs.update(piece);
             hasher.update(piece);
         }
-        if self.artifact.sealed_digest(block) != Some(hasher.finish()) && !broken("read::skip_digest") {
-            return Err(self.artifact.corrupt(block));
+        if self.copy.sealed_digest(block) != Some(hasher.finish()) && !broken("read::skip_digest") {
+            return Err(self.copy.corrupt(block));
         }
-        self.artifact.note_crcs(&self.version, block, &crcs);
+        self.copy.note_crcs(&self.version, block, &crcs);
         Ok(())
     }
 
     fn read_piece(&mut self, offset: u64) -> io::Result<&[u8]> {
-        let size_bytes = self.artifact.layout.files()[self.version.index].size_bytes;
+        let size_bytes = self.copy.layout.files()[self.version.index].size_bytes;
         self.piece
             .resize(PIECE_BYTES.min(size_bytes - offset) as usize, 0);
         self.file.read_exact_at(&mut self.piece, offset)?;

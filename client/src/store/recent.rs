@@ -85,11 +85,11 @@ impl RecentBlocks {
         })
     }
 
-    pub(super) fn add_reader(self: &Arc<Self>, artifact: u64, reader: Reader) -> ReaderGuard {
-        self.state.lock().readers.entry(artifact).or_default()[reader as usize] += 1;
+    pub(super) fn add_reader(self: &Arc<Self>, copy: u64, reader: Reader) -> ReaderGuard {
+        self.state.lock().readers.entry(copy).or_default()[reader as usize] += 1;
         ReaderGuard {
             cache: self.clone(),
-            artifact,
+            copy,
             reader,
         }
     }
@@ -154,23 +154,18 @@ impl RecentBlocks {
 #[derive(Debug)]
 pub(crate) struct ReaderGuard {
     cache: Arc<RecentBlocks>,
-    artifact: u64,
+    copy: u64,
     reader: Reader,
 }
 
 impl Drop for ReaderGuard {
     fn drop(&mut self) {
         let mut state = self.cache.state.lock();
-        let counts = state
-            .readers
-            .get_mut(&self.artifact)
-            .expect("it counts this guard");
+        let counts = state.readers.get_mut(&self.copy).expect("it counts this guard");
         counts[self.reader as usize] -= 1;
         if *counts == [0; 2] {
-            state.readers.remove(&self.artifact);
-            let blocks = state
-                .entries
-                .range((self.artifact, 0)..=(self.artifact, u32::MAX));
+            state.readers.remove(&self.copy);
+            let blocks = state.entries.range((self.copy, 0)..=(self.copy, u32::MAX));
             for key in Vec::from_iter(blocks.map(|(key, _)| *key)) {
                 state.remove(key);
             }

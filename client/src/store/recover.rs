@@ -140,9 +140,7 @@ pub(super) fn list(folder: &Path) -> Result<Vec<PathBuf>, StoreError> {
 
 /// Recovers the published copies, then those in staging. An entry that cannot be read now stays where it is, until the
 /// next task for its model. It does not affect the others.
-pub(crate) fn artifacts(
-    plumbing: &Arc<StoreContext>,
-) -> Result<BTreeMap<ModelRef, Arc<LocalCopy>>, StoreError> {
+pub(crate) fn copies(plumbing: &Arc<StoreContext>) -> Result<BTreeMap<ModelRef, Arc<LocalCopy>>, StoreError> {
     let mut found = BTreeMap::new();
     let mut unknown = BTreeSet::new();
     let own = FolderIdentity::of(&plumbing.own.metadata().map_err(unexamined(&plumbing.own))?);
@@ -157,8 +155,8 @@ pub(crate) fn artifacts(
             continue;
         }
         match staged(plumbing, &path, new_location) {
-            Ok(Some(artifact)) => {
-                found.insert(artifact.model().clone(), Arc::new(artifact));
+            Ok(Some(copy)) => {
+                found.insert(copy.model().clone(), Arc::new(copy));
             }
             Ok(None) => {}
             Err(error @ StoreError::Damaged { .. }) => {
@@ -174,7 +172,7 @@ pub(crate) fn artifacts(
         }
     }
     // Keep the old location until every record names its new directory, so that the next start still detects the move.
-    let is_settled = unknown.is_empty() && found.values().all(|artifact| !artifact.has_failed_to_record());
+    let is_settled = unknown.is_empty() && found.values().all(|copy| !copy.has_failed_to_record());
     if earlier != location && (is_settled || new_location.is_none()) {
         let _ = fs::write(location_path, location);
     }
@@ -183,8 +181,8 @@ pub(crate) fn artifacts(
             continue; // It may be left over from publishing that model.
         }
         let discarded = match staging(plumbing, &path) {
-            Ok(Some(artifact)) if !found.contains_key(artifact.model()) => {
-                found.insert(artifact.model().clone(), Arc::new(artifact));
+            Ok(Some(copy)) if !found.contains_key(copy.model()) => {
+                found.insert(copy.model().clone(), Arc::new(copy));
                 Ok(())
             }
             Ok(_) => discard(plumbing, &path),
@@ -292,19 +290,19 @@ pub(crate) fn staged(
         false => Origin::Foreign,
     };
     let dir = DataDir::new(layout, dir);
-    let artifact = LocalCopy::staged(plumbing.clone(), dir, record.generation, &record.digests);
-    artifact.load(&record, origin)?;
-    if artifact.is_disowned() {
+    let copy = LocalCopy::staged(plumbing.clone(), dir, record.generation, &record.digests);
+    copy.load(&record, origin)?;
+    if copy.is_disowned() {
         return Ok(None);
     }
     // A crash may have followed the publishing rename before it was synced.
-    sync_dir(artifact.final_path().parent().expect("four components"))?;
-    if artifact.layout.staging_path().exists()
-        && let Err(error) = discard(plumbing, artifact.layout.staging_path())
+    sync_dir(copy.final_path().parent().expect("four components"))?;
+    if copy.layout.staging_path().exists()
+        && let Err(error) = discard(plumbing, copy.layout.staging_path())
     {
         tracing::warn!(%error, "cannot remove leftover staging");
     }
-    Ok(Some(artifact))
+    Ok(Some(copy))
 }
 
 pub(super) fn open_dir(path: &Path) -> io::Result<File> {

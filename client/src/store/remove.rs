@@ -32,15 +32,15 @@ impl Store {
                 highest,
             });
         }
-        let artifact = self.inner.artifacts.lock().get(model).cloned();
-        let published = artifact
+        let local_copy = self.inner.copies.lock().get(model).cloned();
+        let published = local_copy
             .as_ref()
-            .filter(|artifact| artifact.if_published(|copy| copy.is_foreign()) == Some(false));
-        let held =
-            published.and_then(|artifact| Some(FolderIdentity::of(&artifact.dir.handle().metadata().ok()?)));
-        if let Some(artifact) = artifact {
-            artifact.close("it was deleted");
-            self.unlist(&artifact, "it was deleted");
+            .filter(|local_copy| local_copy.if_published(|copy| copy.is_foreign()) == Some(false));
+        let held = published
+            .and_then(|local_copy| Some(FolderIdentity::of(&local_copy.dir.handle().metadata().ok()?)));
+        if let Some(local_copy) = local_copy {
+            local_copy.close("it was deleted");
+            self.unlist(&local_copy, "it was deleted");
         }
         Ok(self.delete_files(model, held)?)
     }

@@ -71,17 +71,14 @@ fn content_key(file: &ManifestFile, is_from_bucket: bool) -> Option<Vec<u8>> {
 
 /// Finds an intact file among `others` for each of the copy's files at `indexes`.
 fn find_donors(
-    artifact: &LocalCopy,
+    copy: &LocalCopy,
     indexes: impl Iterator<Item = usize>,
     others: &[Arc<LocalCopy>],
     reusable: &Reusable,
 ) -> Vec<(usize, Donor)> {
     let (mut wanted, mut found) = (HashMap::<_, Vec<usize>>::new(), Vec::new());
     for index in indexes {
-        if let Some(key) = content_key(
-            &artifact.layout.files()[index],
-            !reusable.bucket_copies.is_empty(),
-        ) {
+        if let Some(key) = content_key(&copy.layout.files()[index], !reusable.bucket_copies.is_empty()) {
             wanted.entry(key).or_default().push(index);
         }
     }
@@ -103,7 +100,7 @@ fn find_donors(
                     .map(|index| (index, Donor::new(other, from))),
             );
         }
-        artifact.plumbing.checkers.wake(other);
+        copy.plumbing.checkers.wake(other);
     }
     found
 }
@@ -136,19 +133,19 @@ impl Donors {
 /// A file of a published model.
 #[derive(Clone, Debug)]
 pub(super) struct Donor {
-    artifact: Weak<LocalCopy>,
+    copy: Weak<LocalCopy>,
     index: usize,
 }
 
 impl Donor {
-    fn new(artifact: &Arc<LocalCopy>, index: usize) -> Self {
-        let artifact = Arc::downgrade(artifact);
-        Self { artifact, index }
+    fn new(copy: &Arc<LocalCopy>, index: usize) -> Self {
+        let copy = Arc::downgrade(copy);
+        Self { copy, index }
     }
 
     /// The copy that has this file, if it still exists and the file covers `range`.
     fn holder(&self, range: BlockRange) -> Option<Arc<LocalCopy>> {
-        let donor = self.artifact.upgrade();
+        let donor = self.copy.upgrade();
         donor.filter(|donor| bytes_of(range).end <= donor.layout.files()[self.index].size_bytes)
     }
 
@@ -164,7 +161,7 @@ impl Donor {
 
     /// This file's digest for the block at `range`, if its copy has the same block size and algorithm as `other`.
     fn digest(&self, other: &LocalCopy, range: BlockRange) -> Option<Digest> {
-        let layout = |artifact: &LocalCopy| (artifact.blocks().block_size(), artifact.algorithm());
+        let layout = |copy: &LocalCopy| (copy.blocks().block_size(), copy.algorithm());
         let donor = self
             .holder(range)
             .filter(|donor| layout(donor) == layout(other))?;
@@ -174,14 +171,14 @@ impl Donor {
 }
 
 /// For each file of more than one block, finds the first file with the same path in another version of the model.
-fn predecessors(artifact: &LocalCopy, others: &[Arc<LocalCopy>]) -> BTreeMap<usize, Donor> {
-    let files = artifact.layout.files().iter().enumerate();
-    let large = files.filter(|(index, _)| artifact.blocks().of_file(*index).len() > 1);
+fn predecessors(copy: &LocalCopy, others: &[Arc<LocalCopy>]) -> BTreeMap<usize, Donor> {
+    let files = copy.layout.files().iter().enumerate();
+    let large = files.filter(|(index, _)| copy.blocks().of_file(*index).len() > 1);
     let mut wanted: HashMap<_, _> = large.map(|(index, file)| (&file.path, index)).collect();
     let mut found = BTreeMap::new();
     for other in others
         .iter()
-        .filter(|other| other.model().model_id == artifact.model().model_id)
+        .filter(|other| other.model().model_id == copy.model().model_id)
     {
         for (from, file) in other.layout.files().iter().enumerate() {
             found.extend(
@@ -212,7 +209,7 @@ enum Cloned {
 /// The blocks that are left to copy from other models. The transfer does not fetch them until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Reuse {
-    artifact: Arc<LocalCopy>,
+    copy: Arc<LocalCopy>,
     blocks: Vec<u32>,
     next: AtomicUsize,
 }
@@ -226,10 +223,10 @@ impl Reuse {
                 return false;
             };
             // Stop copying. The transfer fetches the remaining blocks, and reports the disk error itself.
-            if self.artifact.copy_block(block, &mut bytes).is_err() {
+            if self.copy.copy_block(block, &mut bytes).is_err() {
                 self.next.store(self.blocks.len(), Ordering::Relaxed);
             }
-            done += u64::from(self.artifact.layout.block_range(block).len).max(MIN_CLONE_BYTES / 16);
+            done += u64::from(self.copy.layout.block_range(block).len).max(MIN_CLONE_BYTES / 16);
         }
         true
     }
@@ -241,29 +238,29 @@ impl Reuse {
 
 impl Drop for Reuse {
     fn drop(&mut self) {
-        self.artifact.locks.state().donors.copying = Vec::new();
-        self.artifact.bump();
+        self.copy.locks.state().donors.copying = Vec::new();
+        self.copy.bump();
     }
 }
 
 impl Store {
     /// The published models that may supply files, intact and recently verified ones first.
-    fn suppliers(&self, artifact: &LocalCopy, reusable: &Reusable) -> Vec<Arc<LocalCopy>> {
+    fn suppliers(&self, copy: &LocalCopy, reusable: &Reusable) -> Vec<Arc<LocalCopy>> {
         // A node may have thousands of copies, so those that cannot match are skipped without taking their locks.
         let hint = |file: &ManifestFile| (file.size_bytes, file.checksum.sha256());
-        let files = artifact.layout.files();
+        let files = copy.layout.files();
         let hints: HashSet<_> = files
             .iter()
             .filter(|file| content_key(file, true).is_some())
             .map(hint)
             .collect();
-        let has_large_file = (0..files.len()).any(|index| artifact.blocks().of_file(index).len() > 1);
+        let has_large_file = (0..files.len()).any(|index| copy.blocks().of_file(index).len() > 1);
         if hints.is_empty() && !has_large_file {
             return Vec::new();
         }
         let mut others = self.listed();
         others.retain(|other| {
-            let is_predecessor = has_large_file && other.model().model_id == artifact.model().model_id;
+            let is_predecessor = has_large_file && other.model().model_id == copy.model().model_id;
             let has_match = || {
                 other
                     .layout
@@ -271,7 +268,7 @@ impl Store {
                     .iter()
                     .any(|file| hints.contains(&hint(file)))
             };
-            other.id != artifact.id
+            other.id != copy.id
                 && (is_predecessor || (!hints.is_empty() && has_match()))
                 && other.is_published()
         });
@@ -290,26 +287,21 @@ impl Store {
     /// Creates, as clones, the files that [`Self::reuse_files`] will clone later, so that no space is reserved for
     /// them. Their blocks do not count as held yet. A file that cannot be cloned here is allocated in the usual way.
     /// Blocking.
-    pub(super) fn allocate_as_clones(&self, artifact: &LocalCopy, reusable: &Reusable) {
-        let ((dir, _), files) = (artifact.dir.staging_tree(), artifact.layout.files());
+    pub(super) fn allocate_as_clones(&self, copy: &LocalCopy, reusable: &Reusable) {
+        let ((dir, _), files) = (copy.dir.staging_tree(), copy.layout.files());
         let large = (0..files.len()).filter(|index| files[*index].size_bytes >= MIN_CLONE_BYTES);
-        if artifact.dir.is_adopted() || large.clone().next().is_none() {
+        if copy.dir.is_adopted() || large.clone().next().is_none() {
             return;
         }
-        let donors = find_donors(artifact, large, &self.suppliers(artifact, reusable), reusable);
-        if donors.is_empty() || tree::create_folders(dir, artifact.manifest()).is_err() {
+        let donors = find_donors(copy, large, &self.suppliers(copy, reusable), reusable);
+        if donors.is_empty() || tree::create_folders(dir, copy.manifest()).is_err() {
             return;
         }
         for (index, donor) in donors {
             let clone = || {
                 // Skip a donor with another block size. Its file would be copied, and writing to a clone takes space.
-                donor.digest(
-                    artifact,
-                    artifact
-                        .layout
-                        .block_range(artifact.blocks().of_file(index).start),
-                )?;
-                let other = donor.artifact.upgrade()?;
+                donor.digest(copy, copy.layout.block_range(copy.blocks().of_file(index).start))?;
+                let other = donor.copy.upgrade()?;
                 let from = other
                     .version(Place::Final, donor.index)
                     .filter(|from| from.is_whole())?;
@@ -331,84 +323,76 @@ impl Store {
 
     /// Accepts the matching files of an adopted directory, and clones files from published models where possible.
     /// Returns the blocks that must be copied from those models instead. Blocking.
-    pub(crate) fn reuse_files(
-        &self,
-        artifact: &Arc<LocalCopy>,
-        reusable: &Reusable,
-        pace: Pace<'_>,
-    ) -> Reuse {
-        let resumed = artifact.local_blocks();
-        let is_missing = |block: &u32| !artifact.has(*block) && resumed.binary_search(block).is_err();
-        let files = artifact.layout.files();
+    pub(crate) fn reuse_files(&self, copy: &Arc<LocalCopy>, reusable: &Reusable, pace: Pace<'_>) -> Reuse {
+        let resumed = copy.local_blocks();
+        let is_missing = |block: &u32| !copy.has(*block) && resumed.binary_search(block).is_err();
+        let files = copy.layout.files();
         // A bucket object that was not downloaded is verified only through its donor. Drop the donors that an earlier
         // task found for such objects, because they may come from another object store.
         let is_object = |index: &usize| Listed::of(&files[*index]).is_some();
-        artifact
-            .locks
+        copy.locks
             .state()
             .donors
             .identical
             .retain(|index, _| !is_object(index));
         let open = (0..files.len()).filter(|index| {
-            is_object(index) || artifact.blocks().of_file(*index).any(|block| is_missing(&block))
+            is_object(index) || copy.blocks().of_file(*index).any(|block| is_missing(&block))
         });
-        let (adopted, wanted): (Vec<_>, Vec<_>) = open.partition(|index| artifact.is_adopted(*index));
+        let (adopted, wanted): (Vec<_>, Vec<_>) = open.partition(|index| copy.is_adopted(*index));
         for index in adopted
             .into_iter()
             .filter(|index| files[*index].checksum.is_digest())
         {
-            artifact.take_adopted_file(index, pace);
+            copy.take_adopted_file(index, pace);
         }
-        let others = self.suppliers(artifact, reusable);
+        let others = self.suppliers(copy, reusable);
         let (mut blocks, mut bytes, mut cloned_bytes, mut can_clone) =
-            (Vec::new(), 0, 0, !artifact.is_published());
+            (Vec::new(), 0, 0, !copy.is_published());
         if can_clone {
-            let found = predecessors(artifact, &others);
-            artifact.locks.state().donors.predecessors = found;
+            let found = predecessors(copy, &others);
+            copy.locks.state().donors.predecessors = found;
         }
-        for (index, donor) in find_donors(artifact, wanted.into_iter(), &others, reusable) {
-            let (own, size_bytes) = (artifact.blocks().of_file(index), files[index].size_bytes);
-            artifact
-                .locks
-                .state()
-                .donors
-                .identical
-                .insert(index, donor.clone());
+        for (index, donor) in find_donors(copy, wanted.into_iter(), &others, reusable) {
+            let (own, size_bytes) = (copy.blocks().of_file(index), files[index].size_bytes);
+            copy.locks.state().donors.identical.insert(index, donor.clone());
             bytes += size_bytes;
             if can_clone && size_bytes >= MIN_CLONE_BYTES && own.clone().all(|block| is_missing(&block)) {
-                let is_cloned = artifact.clone_file(index, &donor, pace);
+                let is_cloned = copy.clone_file(index, &donor, pace);
                 can_clone = is_cloned != Some(false);
                 cloned_bytes += size_bytes * u64::from(is_cloned == Some(true));
             }
             blocks.extend(own.filter(is_missing));
         }
         if bytes > 0 {
-            tracing::info!(model = %artifact.model(), bytes, cloned_bytes, "taking files from other models on this node");
+            tracing::info!(model = %copy.model(), bytes, cloned_bytes, "taking files from other models on this node");
         }
         blocks.sort_unstable();
-        artifact.locks.state().donors.copying.clone_from(&blocks);
+        copy.locks.state().donors.copying.clone_from(&blocks);
         Reuse {
-            artifact: artifact.clone(),
+            copy: copy.clone(),
             blocks,
             next: AtomicUsize::new(0),
         }
     }
 
-    /// For each block that became corrupt in `artifact`, requests a check in the files that may be its clones. Blocking.
-    pub(crate) fn suspect_clones(&self, artifact: &LocalCopy) {
-        let rotten = artifact
+    /// For each block that became corrupt in `copy`, requests a check in the files that may be its clones. Blocking.
+    pub(crate) fn suspect_clones(&self, local_copy: &LocalCopy) {
+        let rotten = local_copy
             .if_published(|copy| copy.take_rotten())
             .unwrap_or_default();
         for block in rotten {
-            let (range, digest) = (artifact.layout.block_range(block), artifact.sealed_digest(block));
+            let (range, digest) = (
+                local_copy.layout.block_range(block),
+                local_copy.sealed_digest(block),
+            );
             for other in self
-                .artifacts()
+                .copies()
                 .iter()
-                .filter(|other| other.id != artifact.id && digest.is_some())
+                .filter(|other| other.id != local_copy.id && digest.is_some())
             {
                 let files = (0..other.layout.files().len()).map(|index| Donor::new(other, index));
                 files
-                    .filter(|file| file.digest(artifact, range) == digest)
+                    .filter(|file| file.digest(local_copy, range) == digest)
                     .for_each(|file| file.suspect(range));
             }
         }
@@ -486,7 +470,7 @@ impl LocalCopy {
 
     /// Clones a byte range from `donor` into `to`. `None` if the donor is gone or damaged.
     fn clone_bytes(&self, donor: &Donor, to: &Version, bytes: Range<u64>, pace: Pace<'_>) -> Option<Cloned> {
-        let other = donor.artifact.upgrade()?;
+        let other = donor.copy.upgrade()?;
         let from = other
             .version(Place::Final, donor.index)
             .filter(|from| from.is_whole())?;
@@ -517,7 +501,7 @@ impl LocalCopy {
     fn copy_block(self: &Arc<Self>, block: u32, bytes: &mut Vec<u8>) -> Result<(), WriteError> {
         let range = self.layout.block_range(block);
         let donor = self.locks.state().donors.identical.get(&range.file).cloned();
-        let other = donor.as_ref().and_then(|donor| donor.artifact.upgrade());
+        let other = donor.as_ref().and_then(|donor| donor.copy.upgrade());
         let Some((donor, other)) = donor.zip(other).filter(|_| !self.has(block)) else {
             return Ok(());
         };

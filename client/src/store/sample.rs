@@ -15,21 +15,21 @@ impl Sampler {
     /// Large ones share the rest of the budget, and continue where their last range ended.
     pub(crate) fn next(
         &self,
-        mut artifacts: Vec<Arc<LocalCopy>>,
+        mut copies: Vec<Arc<LocalCopy>>,
         budget: usize,
     ) -> Vec<(Arc<LocalCopy>, Range<usize>)> {
-        artifacts.retain(|artifact| artifact.is_published());
-        let counts = artifacts.iter().map(|a| a.layout.files().len()).collect();
+        copies.retain(|copy| copy.is_published());
+        let counts = copies.iter().map(|a| a.layout.files().len()).collect();
         let limit = limit_per_model(counts, budget);
         let mut cursors = self.cursors.lock();
         let previous = std::mem::take(&mut *cursors);
-        let sample = |artifact: Arc<LocalCopy>| {
-            let cursor = previous.get(&artifact.id).copied().unwrap_or(0);
-            let files = window(cursor, limit, artifact.layout.files().len());
-            cursors.insert(artifact.id, files.end);
-            (artifact, files)
+        let sample = |copy: Arc<LocalCopy>| {
+            let cursor = previous.get(&copy.id).copied().unwrap_or(0);
+            let files = window(cursor, limit, copy.layout.files().len());
+            cursors.insert(copy.id, files.end);
+            (copy, files)
         };
-        artifacts.into_iter().map(sample).collect()
+        copies.into_iter().map(sample).collect()
     }
 }
 

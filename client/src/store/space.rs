@@ -93,16 +93,16 @@ pub(crate) fn capacity_bytes(root: &Path) -> io::Result<u64> {
 }
 
 /// The bytes of a copy's files that are still to be allocated.
-fn data_bytes(artifact: &LocalCopy) -> u64 {
-    let (dir, manifest) = artifact.dir.staging_tree();
+fn data_bytes(copy: &LocalCopy) -> u64 {
+    let (dir, manifest) = copy.dir.staging_tree();
     let total: u64 = manifest.files.iter().map(|file| file.size_bytes).sum();
     total.saturating_sub(tree::allocated_bytes(dir, manifest))
 }
 
-fn overhead_bytes(artifact: &LocalCopy) -> u64 {
+fn overhead_bytes(copy: &LocalCopy) -> u64 {
     METADATA_BYTES
-        + u64::from(artifact.blocks().len()) * BYTES_PER_BLOCK
-        + artifact.layout.files().len() as u64 * BYTES_PER_FILE
+        + u64::from(copy.blocks().len()) * BYTES_PER_BLOCK
+        + copy.layout.files().len() as u64 * BYTES_PER_FILE
 }
 
 impl Store {
@@ -112,11 +112,8 @@ impl Store {
         if !self.inner.has_sparse_files.load(Ordering::SeqCst) {
             return 0;
         }
-        let artifacts = self.listed();
-        artifacts
-            .iter()
-            .map(|artifact| artifact.unallocated_bytes())
-            .sum()
+        let copies = self.listed();
+        copies.iter().map(|copy| copy.unallocated_bytes()).sum()
     }
 
     fn space(&self) -> io::Result<Space> {
@@ -130,15 +127,15 @@ impl Store {
     }
 
     /// Fails unless the rest of the copy fits on the filesystem. Returns the bytes that it needs.
-    pub(super) fn check_space(&self, artifact: &LocalCopy) -> Result<u64, StoreError> {
-        let data_bytes = data_bytes(artifact);
-        let needed_bytes = data_bytes + overhead_bytes(artifact);
+    pub(super) fn check_space(&self, copy: &LocalCopy) -> Result<u64, StoreError> {
+        let data_bytes = data_bytes(copy);
+        let needed_bytes = data_bytes + overhead_bytes(copy);
         let space = self.space().map_err(io_error("examine", self.root()))?;
         let shortage_bytes = space.shortage(needed_bytes);
         // A transfer that already has its space may finish.
         if shortage_bytes > 0 && data_bytes > 0 {
             let error = BelowMinFree {
-                model: artifact.model().clone(),
+                model: copy.model().clone(),
                 needed_bytes,
                 free_bytes: space.unbooked(),
                 min_free_bytes: space.min_free,
@@ -150,14 +147,14 @@ impl Store {
             )));
         }
         if needed_bytes > space.unbooked() {
-            return Err(self.disk_full(artifact, needed_bytes, space.unbooked()));
+            return Err(self.disk_full(copy, needed_bytes, space.unbooked()));
         }
         Ok(needed_bytes)
     }
 
-    pub(super) fn disk_full(&self, artifact: &LocalCopy, needed_bytes: u64, free_bytes: u64) -> StoreError {
+    pub(super) fn disk_full(&self, copy: &LocalCopy, needed_bytes: u64, free_bytes: u64) -> StoreError {
         StoreError::DiskFull {
-            model: Box::new(artifact.model().clone()),
+            model: Box::new(copy.model().clone()),
             needed_bytes,
             free_bytes,
             path: self.root().to_owned(),
@@ -208,10 +205,10 @@ impl Store {
     /// The bytes that count towards the limit. Staging counts in full, because its space is reserved.
     pub(crate) fn used_bytes(&self, except: Option<&LocalCopy>) -> u64 {
         let models = self
-            .artifacts()
+            .copies()
             .into_iter()
-            .filter(|artifact| except.is_none_or(|other| other.id != artifact.id));
-        models.map(|artifact| artifact.layout.size_bytes()).sum::<u64>() + self.quarantine_bytes()
+            .filter(|copy| except.is_none_or(|other| other.id != copy.id));
+        models.map(|copy| copy.layout.size_bytes()).sum::<u64>() + self.quarantine_bytes()
     }
 
     fn quarantine_bytes(&self) -> u64 {
@@ -220,14 +217,14 @@ impl Store {
         all.filter(|meta| meta.is_file()).map(|meta| meta.len()).sum()
     }
 
-    pub(super) fn check_limit(&self, artifact: &LocalCopy) -> Result<(), StoreError> {
+    pub(super) fn check_limit(&self, copy: &LocalCopy) -> Result<(), StoreError> {
         let Some(max_bytes) = self.config().policy.max_bytes else {
             return Ok(());
         };
-        match (self.used_bytes(Some(artifact)) + artifact.layout.size_bytes()).saturating_sub(max_bytes) {
+        match (self.used_bytes(Some(copy)) + copy.layout.size_bytes()).saturating_sub(max_bytes) {
             0 => Ok(()),
             excess_bytes => Err(StoreError::OverLimit {
-                model: Box::new(artifact.model().clone()),
+                model: Box::new(copy.model().clone()),
                 max_bytes,
                 excess_bytes,
             }),
@@ -235,9 +232,11 @@ impl Store {
     }
 
     /// Decides whether a repair has space for replacement files.
-    pub(super) fn plan_repair(&self, artifact: &LocalCopy) {
-        let files = artifact.damaged_files().into_iter();
-        let needed_bytes: u64 = files.map(|index| artifact.layout.files()[index].size_bytes).sum();
+    pub(super) fn plan_repair(&self, local_copy: &LocalCopy) {
+        let files = local_copy.damaged_files().into_iter();
+        let needed_bytes: u64 = files
+            .map(|index| local_copy.layout.files()[index].size_bytes)
+            .sum();
         let fits = || {
             self.available_bytes()
                 .is_ok_and(|free| free >= needed_bytes + METADATA_BYTES)
@@ -246,7 +245,7 @@ impl Store {
             self.clear_quarantine();
         }
         let in_place = !fits();
-        artifact.if_published(|copy| copy.set_repairs_in_place(in_place));
+        local_copy.if_published(|copy| copy.set_repairs_in_place(in_place));
     }
 
     /// Moves an entry that blocks one of the store's paths into quarantine, and returns its new path. Blocking.

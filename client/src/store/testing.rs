@@ -16,28 +16,26 @@ impl Store {
     /// Opens a store with resources of its own, and rereads the files that changed while it was closed.
     pub fn open(config: StoreConfig) -> Result<Store, StoreError> {
         let store = Self::new(config, default_resources())?;
-        for artifact in store.artifacts() {
+        for copy in store.copies() {
             // The store's threads retry a read that fails here.
-            let _ = artifact.work_off(artifact.checker.ticket(Reason::Doubt), &|_| true);
+            let _ = copy.work_off(copy.checker.ticket(Reason::Doubt), &|_| true);
         }
         Ok(store)
     }
 
     /// Creates or resumes the staging of a model version, and rehashes its journaled blocks.
     pub fn begin(&self, new: NewCopy) -> Result<Arc<LocalCopy>, StoreError> {
-        let artifact = self.begin_staging(new, &Reusable::default())?;
-        artifact.rescan(&|| self.inner.plumbing.stopped());
-        artifact.check_open()?;
-        Ok(artifact)
+        let copy = self.begin_staging(new, &Reusable::default())?;
+        copy.rescan(&|| self.inner.plumbing.stopped());
+        copy.check_open()?;
+        Ok(copy)
     }
 
     /// Checks the files that have changed. Returns `false` if nothing is held, or the copy is damaged.
     #[cfg(test)]
     pub(super) fn recheck(&self, model: &mooncake_proto::ids::ModelRef) -> Result<bool, StoreError> {
         self.check(model, super::Depth::Changed, &|_| true)?;
-        Ok(self
-            .find(model)
-            .is_some_and(|artifact| artifact.damage().is_none()))
+        Ok(self.find(model).is_some_and(|copy| copy.damage().is_none()))
     }
 }
 

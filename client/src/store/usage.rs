@@ -178,7 +178,7 @@ impl LocalCopy {
 
     /// Fails if a process has one of these files open. The caller holds the probe lock.
     fn probe_files<'a>(&self, files: impl IntoIterator<Item = &'a ManifestFile>) -> Result<(), Busy> {
-        self.plumbing.descriptors.close_artifact(self.id);
+        self.plumbing.descriptors.close_copy(self.id);
         files
             .into_iter()
             .try_for_each(|file| match tree::open(self.dir.handle(), &file.path, false) {

@@ -130,7 +130,7 @@ pub(super) enum Done {
 /// The state of one fetch.
 pub(super) struct Fetch {
     pub(super) swarm: Arc<Inner>,
-    pub(super) artifact: Arc<LocalCopy>,
+    pub(super) copy: Arc<LocalCopy>,
     counters: Arc<TransferCounters>,
     bad_sources: BadSources,
     pub(super) chooser: Chooser,
@@ -172,14 +172,14 @@ pub(super) struct Fetch {
 impl Fetch {
     pub(super) fn new(
         swarm: Arc<Inner>,
-        artifact: Arc<LocalCopy>,
+        copy: Arc<LocalCopy>,
         counters: Arc<TransferCounters>,
         savings: Arc<Savings>,
         bad_sources: BadSources,
     ) -> Self {
-        let blocks = artifact.blocks().len();
+        let blocks = copy.blocks().len();
         // Use the mean block size, because windows count requests and each small file is a short block.
-        let mean_block_bytes = artifact.manifest().total_size_bytes / u64::from(blocks.max(1));
+        let mean_block_bytes = copy.manifest().total_size_bytes / u64::from(blocks.max(1));
         let mut chooser = Chooser::new(
             hash_id(&swarm.hello.node_id),
             blocks,
@@ -187,16 +187,16 @@ impl Fetch {
         )
         .with_window_bytes(swarm.config.buffer_bytes as u64 / 2)
         .with_stripes(swarm.resources.limits.cores / 2)
-        .with_urgent(decoding::header_blocks(&artifact));
-        let resumed = artifact.local_blocks();
+        .with_urgent(decoding::header_blocks(&copy));
+        let resumed = copy.local_blocks();
         resumed.iter().for_each(|&block| chooser.verifying_locally(block));
         Self {
-            flow: swarm.resources.downlink.open(artifact.model()),
+            flow: swarm.resources.downlink.open(copy.model()),
             metered_bytes: 0,
             has_withdrawn: false,
-            decoding: decoding::Decoding::new(&swarm, &artifact, savings),
+            decoding: decoding::Decoding::new(&swarm, &copy, savings),
             swarm,
-            artifact,
+            copy,
             counters,
             bad_sources,
             chooser,
@@ -229,7 +229,7 @@ impl Fetch {
     }
 
     fn block_len(&self, block: u32) -> u32 {
-        self.artifact.blocks().locate(block).map_or(0, |range| range.len)
+        self.copy.blocks().locate(block).map_or(0, |range| range.len)
     }
 
     /// Runs the fetch. Once this returns, none of its tasks touches the local copy.
@@ -241,7 +241,7 @@ impl Fetch {
     ) -> Result<(), TaskFailure> {
         let result = self.work(peers, seal, cancel).await;
         self.tasks.shutdown().await;
-        quiet(&self.on_disk, &self.artifact, self.swarm.config.drain_timeout).await;
+        quiet(&self.on_disk, &self.copy, self.swarm.config.drain_timeout).await;
         result
     }
 
@@ -296,7 +296,7 @@ impl Fetch {
                 },
                 Some(done) = self.tasks.join_next() => match done {
                     Ok(done) => self.done(done)?,
-                    Err(e) => return Err(TaskFailure::transient(Code::InternalError, format!("a task of the transfer of {} failed: {e}", self.artifact.model()))),
+                    Err(e) => return Err(TaskFailure::transient(Code::InternalError, format!("a task of the transfer of {} failed: {e}", self.copy.model()))),
                 },
                 Some(event) = inbox.recv() => {
                     self.event(event);
@@ -347,7 +347,7 @@ impl Fetch {
         permit: &mut Option<OwnedSemaphorePermit>,
         waiting: &mut Option<BoxFuture<'static, OwnedSemaphorePermit>>,
     ) {
-        let block_size = self.artifact.blocks().block_size() as usize;
+        let block_size = self.copy.blocks().block_size() as usize;
         if self.is_write_queue_full() {
             // Release the permit, because other fetches may need it while the writes drain.
             *permit = None;
@@ -505,7 +505,7 @@ impl Fetch {
                 if let Some(distance) = distance {
                     self.swarm.bytes_by_distance[distance as usize].fetch_add(len, Relaxed);
                 }
-                self.artifact.traffic.add(|traffic| {
+                self.copy.traffic.add(|traffic| {
                     traffic.peer_bytes += len;
                     if distance == Some(mooncake_proto::labels::Distance::Elsewhere) {
                         traffic.cross_zone_bytes += len;
@@ -516,7 +516,7 @@ impl Fetch {
                     self.counters.add_rdma(len);
                 } else {
                     self.count_arrival(peer, block, &bytes);
-                    let share = len as f64 / f64::from(self.artifact.blocks().block_size());
+                    let share = len as f64 / f64::from(self.copy.blocks().block_size());
                     if share >= 0.5 {
                         self.widening
                             .tuner
@@ -544,7 +544,7 @@ impl Fetch {
             Event::Digests { peer, first, digests } => self.list_part(peer, first, digests),
             Event::Down { peer, why } => {
                 if let Some(session) = self.sessions.get_mut(&peer) {
-                    tracing::info!(model = %self.artifact.model(), node = %session.node_id, %why, "lost a peer; dialling it again");
+                    tracing::info!(model = %self.copy.model(), node = %session.node_id, %why, "lost a peer; dialling it again");
                     if let Some(listed) = self.listed.get_mut(&session.node_id) {
                         let error = format!("lost the connection to {}: {why}", session.node_id);
                         listed.last_error = Some((WaitReason::PeerConnection, error));
@@ -606,11 +606,11 @@ impl Fetch {
         }
         #[cfg(test)]
         let announced = match self.swarm.config.trust_anything {
-            true => self.artifact.algorithm().digest(&bytes),
+            true => self.copy.algorithm().digest(&bytes),
             false => announced,
         };
         let is_intact = bytes
-            .known_digest(self.artifact.algorithm())
+            .known_digest(self.copy.algorithm())
             .map(|digest| digest == announced);
         self.chooser.queued(block, is_intact);
         self.writing += 1;
@@ -657,11 +657,11 @@ impl Fetch {
     fn sync_with_store(&mut self) {
         // Check this before reading the added blocks: a rehash that has finished has already added all its valid
         // blocks.
-        let rehashed = !self.resumed.is_empty() && !self.artifact.is_reading_locally();
-        let fresh = self.artifact.added(self.seen);
+        let rehashed = !self.resumed.is_empty() && !self.copy.is_reading_locally();
+        let fresh = self.copy.added(self.seen);
         self.seen += fresh.len();
         for block in fresh {
-            if !self.chooser.have().get(block) && self.artifact.has(block) {
+            if !self.chooser.have().get(block) && self.copy.has(block) {
                 self.chooser.obtained(block);
             }
         }
@@ -687,7 +687,7 @@ impl Fetch {
                 self.cancel(stall.peer, *block);
             }
             if let Some(session) = self.sessions.get(&stall.peer) {
-                let (model, node) = (self.artifact.model(), &session.node_id);
+                let (model, node) = (self.copy.model(), &session.node_id);
                 if stall.drop {
                     tracing::warn!(%model, %node, "a peer delivers nothing; leaving it for now");
                     if was_listening {
@@ -710,11 +710,8 @@ impl Fetch {
     }
 
     fn slow_tick(&mut self) -> Result<(), TaskFailure> {
-        if let Some(why) = self.artifact.closed() {
-            let message = format!(
-                "transfer of {}: its staging is closed: {why}",
-                self.artifact.model()
-            );
+        if let Some(why) = self.copy.closed() {
+            let message = format!("transfer of {}: its staging is closed: {why}", self.copy.model());
             return Err(TaskFailure::transient(Code::StagingClosed, message));
         }
         self.note_obstacle();
@@ -733,8 +730,8 @@ impl Fetch {
                 .take(8)
                 .collect();
             tracing::warn!(
-                model = %self.artifact.model(),
-                have = self.chooser.have().ones(), blocks = self.artifact.blocks().len(),
+                model = %self.copy.model(),
+                have = self.chooser.have().ones(), blocks = self.copy.blocks().len(),
                 connected = self.sessions.len(), listed = self.listed.len(), ?errors,
                 "no block came for {} s; waiting for peers", REPORT_EVERY.as_secs()
             );
@@ -745,7 +742,7 @@ impl Fetch {
 
 impl Drop for Fetch {
     fn drop(&mut self) {
-        self.artifact.activity.set_peer_obstacle(None);
+        self.copy.activity.set_peer_obstacle(None);
         for session in self.sessions.values() {
             session.link.unsubscribe(session.subscription);
         }

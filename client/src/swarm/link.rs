@@ -319,7 +319,7 @@ impl Link {
     /// `peer`.
     pub(super) fn subscribe(
         &self,
-        artifact: &LocalCopy,
+        copy: &LocalCopy,
         bases: &[pb::Base],
         peer: PeerIndex,
         events: mpsc::Sender<Event>,
@@ -336,25 +336,25 @@ impl Link {
                 id,
                 Subscription {
                     peer,
-                    blocks: artifact.blocks().len(),
-                    algorithm: artifact.algorithm(),
+                    blocks: copy.blocks().len(),
+                    algorithm: copy.algorithm(),
                     events,
                     arrived,
                 },
             );
             id
         };
-        let model = artifact.model();
+        let model = copy.model();
         self.send(Body::Subscribe(pb::Subscribe {
             subscription,
             model_id: model.model_id.clone(),
             revision: model.revision.clone(),
             format: model.format.clone(),
             provider: model.provider.clone(),
-            generation: artifact.generation(),
-            manifest_digest: artifact.manifest_digest().as_bytes().to_vec().into(),
-            block_size_bytes: artifact.blocks().block_size(),
-            algorithm: mooncake_proto::pb::session::DigestAlgorithm::from(artifact.algorithm()) as u32,
+            generation: copy.generation(),
+            manifest_digest: copy.manifest_digest().as_bytes().to_vec().into(),
+            block_size_bytes: copy.blocks().block_size(),
+            algorithm: mooncake_proto::pb::session::DigestAlgorithm::from(copy.algorithm()) as u32,
             bases: bases.to_vec(),
         }));
         Ok(subscription)

@@ -325,19 +325,19 @@ impl Swarm {
         &self.inner.coding
     }
 
-    /// Fetches the missing blocks of `artifact` from `peers`, accepting deltas against the candidates in `savings`. The
+    /// Fetches the missing blocks of `copy` from `peers`, accepting deltas against the candidates in `savings`. The
     /// peer list may change and `seal` may arrive at any time. Returns `Ok` once every block is held and the digest
     /// list reproduces the seal. Fails only for local reasons (disk, cancellation), and keeps the verified blocks.
     pub(crate) async fn replicate(
         &self,
-        artifact: Arc<LocalCopy>,
+        copy: Arc<LocalCopy>,
         peers: watch::Receiver<Vec<PeerAddress>>,
         seal: watch::Receiver<Option<Seal>>,
         (counters, savings): (Arc<TransferCounters>, Arc<Savings>),
         bad_sources: BadSources,
         cancel: CancellationToken,
     ) -> Result<(), TaskFailure> {
-        fetch::Fetch::new(self.inner.clone(), artifact, counters, savings, bad_sources)
+        fetch::Fetch::new(self.inner.clone(), copy, counters, savings, bad_sources)
             .run(peers, seal, cancel)
             .await
     }

@@ -72,17 +72,16 @@ impl Fetch {
     /// Stores the seal that the masters committed. Fails if its block size or digest algorithm differs from the copy's.
     pub(super) fn take_seal(&mut self, seal: Option<Seal>) -> Result<(), TaskFailure> {
         let Some(seal) = seal else { return Ok(()) };
-        if seal.block_size_bytes != self.artifact.blocks().block_size()
-            || seal.algorithm != self.artifact.algorithm()
+        if seal.block_size_bytes != self.copy.blocks().block_size() || seal.algorithm != self.copy.algorithm()
         {
             let message = format!(
                 "{} is sealed with blocks of {} bytes and {}, but this transfer was ordered with {} and {}: \
                  the order is out of date, distribute the model again",
-                self.artifact.model(),
+                self.copy.model(),
                 seal.block_size_bytes,
                 seal.algorithm.name(),
-                self.artifact.blocks().block_size(),
-                self.artifact.algorithm().name(),
+                self.copy.blocks().block_size(),
+                self.copy.algorithm().name(),
             );
             return Err(TaskFailure::fatal(Code::SealMismatch, message));
         }
@@ -112,8 +111,8 @@ impl Fetch {
                 None => {
                     if !self.list.computing {
                         self.list.computing = true;
-                        let artifact = self.artifact.clone();
-                        self.spawn_proof(move || Done::OwnRoot(artifact.seal_if_whole()));
+                        let copy = self.copy.clone();
+                        self.spawn_proof(move || Done::OwnRoot(copy.seal_if_whole()));
                     }
                     return Ok(false);
                 }
@@ -130,7 +129,7 @@ impl Fetch {
     pub(super) fn own_root(&mut self, seal: Option<Seal>) {
         (self.list.computing, self.list.own) = (false, seal);
         if seal.is_none() {
-            for block in (0..self.artifact.blocks().len()).filter(|&block| !self.artifact.has(block)) {
+            for block in (0..self.copy.blocks().len()).filter(|&block| !self.copy.has(block)) {
                 self.chooser.lost(block);
             }
         }
@@ -163,7 +162,7 @@ impl Fetch {
             peer,
             &session.link,
             session.subscription,
-            self.artifact.blocks().len(),
+            self.copy.blocks().len(),
         ) {
             Ok(fetch) => self.list.fetch = Some(fetch),
             Err(_) => self.leave(peer, false),
@@ -178,7 +177,7 @@ impl Fetch {
             self.list.silent.insert(fetch.peer);
             if let Some(session) = self.sessions.get(&fetch.peer) {
                 tracing::warn!(
-                    model = %self.artifact.model(), node = %session.node_id, waited_ms = timeout.as_millis() as u64,
+                    model = %self.copy.model(), node = %session.node_id, waited_ms = timeout.as_millis() as u64,
                     "a peer does not give its digest list; asking another"
                 );
             }
@@ -227,13 +226,13 @@ impl Fetch {
         let fetch = self.list.fetch.take().expect("just seen");
         let list: Vec<Digest> = fetch.parts.into_iter().flatten().flatten().collect();
         self.list.applying = true;
-        let artifact = self.artifact.clone();
+        let copy = self.copy.clone();
         self.spawn_proof(move || {
-            let blocks = artifact.blocks();
+            let blocks = copy.blocks();
             let root = root(
-                artifact.algorithm(),
+                copy.algorithm(),
                 blocks.block_size(),
-                &artifact.manifest_digest(),
+                &copy.manifest_digest(),
                 &list,
             );
             Done::ListChecked { peer, list, root }
@@ -265,7 +264,7 @@ impl Fetch {
     fn differing(&self, right: impl Fn(&Self, u32) -> Option<Digest>) -> Vec<u32> {
         let have = self.chooser.have().iter();
         have.filter(|b| {
-            self.artifact
+            self.copy
                 .digest(*b)
                 .is_some_and(|own| Some(own) != right(self, *b))
         })
@@ -274,14 +273,14 @@ impl Fetch {
 
     fn forget(&mut self, blocks: Vec<u32>) {
         tracing::warn!(
-            model = %self.artifact.model(), count = blocks.len(), first = ?blocks.first(),
+            model = %self.copy.model(), count = blocks.len(), first = ?blocks.first(),
             "blocks were announced with wrong digests before the seal: fetching them again"
         );
         self.list.applying = true;
         self.list.own = None;
-        let artifact = self.artifact.clone();
+        let copy = self.copy.clone();
         self.spawn_proof(move || {
-            let result = Arc::clone(&artifact).forget(&blocks);
+            let result = Arc::clone(&copy).forget(&blocks);
             Done::Forgot { blocks, result }
         });
     }
@@ -291,7 +290,7 @@ impl Fetch {
         if let Err(e) = result {
             let message = format!(
                 "transfer of {}: cannot forget blocks that are wrong: {e}; check the disk",
-                self.artifact.model()
+                self.copy.model()
             );
             return Err(TaskFailure::transient(Code::DiskError, message));
         }

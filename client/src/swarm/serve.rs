@@ -125,14 +125,14 @@ pub(super) struct Server {
     pub(super) stats: ServeStats,
 }
 
-/// The state of one subscription. `artifact` is `None` while this node does not have it.
+/// The state of one subscription. `copy` is `None` while this node does not have it.
 struct Served {
-    artifact: Option<Arc<LocalCopy>>,
+    copy: Option<Arc<LocalCopy>>,
     log: Arc<Mutex<SentLog>>,
     stop: CancellationToken,
     /// The base that both ends have, and its number in the subscription.
     base: Option<(u32, Arc<Base>)>,
-    /// The encoder for `artifact`, created by the first request that needs it.
+    /// The encoder for `copy`, created by the first request that needs it.
     encoder: Option<Arc<ModelEncoder>>,
 }
 
@@ -168,13 +168,10 @@ impl Peer {
         let Some(served) = subscriptions.get(&bad.subscription) else {
             return;
         };
-        served
-            .artifact
-            .iter()
-            .for_each(|artifact| artifact.suspect(bad.block));
+        served.copy.iter().for_each(|copy| copy.suspect(bad.block));
         if let Some((_, base)) = &served.base {
             let blocks = bad.base_blocks.iter().take(MAX_SUSPECTED_BLOCKS);
-            blocks.for_each(|block| base.artifact.suspect(*block));
+            blocks.for_each(|block| base.copy.suspect(*block));
         }
     }
 
@@ -435,7 +432,7 @@ impl Server {
                 return Err(misbehaved("subscribed too often, or twice under one number"));
             }
             let served = Served {
-                artifact: None,
+                copy: None,
                 log: log.clone(),
                 stop: stop.clone(),
                 base,
@@ -551,11 +548,11 @@ impl Server {
             request,
             block,
             expected,
-            artifact,
+            copy,
             reservation,
             ..
         } = next;
-        let ahead = |queued: &Queued| (queued.artifact.clone(), queued.block);
+        let ahead = |queued: &Queued| (queued.copy.clone(), queued.block);
         let upcoming = peer
             .queue
             .lock()
@@ -565,7 +562,7 @@ impl Server {
             .collect();
         let upload = Upload {
             upcoming,
-            artifact: artifact.clone(),
+            copy: copy.clone(),
             block,
             expected,
             _active: active,
@@ -576,7 +573,7 @@ impl Server {
             .await;
         // `sendfile` does not distinguish disk errors from network errors, so have the block checked after any error.
         if matches!(sent, Err(_) | Ok(Sent::Unreadable(_))) {
-            artifact.suspect(block);
+            copy.suspect(block);
         }
         match sent? {
             Sent::Done => {
@@ -590,7 +587,7 @@ impl Server {
             }
             Sent::Unreadable(error) => {
                 drop(reservation);
-                let reason = unreadable(&artifact, block, expected, &error);
+                let reason = unreadable(&copy, block, expected, &error);
                 sender.send_control(decline(request, reason)).await
             }
         }
@@ -613,9 +610,8 @@ impl Server {
             changed.borrow_and_update();
             let found = self.store.find(&wanted.model).filter(|a| wanted.matches(a));
             peer.serve_from(subscription, found.clone());
-            if let Some(artifact) = found {
-                peer.announce_artifact(subscription, &artifact, &self.seals)
-                    .await?;
+            if let Some(copy) = found {
+                peer.announce_copy(subscription, &copy, &self.seals).await?;
                 peer.serve_from(subscription, None);
             } else {
                 peer.status(subscription, pb::HoldingState::Unknown, None).await?;
@@ -686,10 +682,10 @@ impl Wanted {
         })
     }
 
-    fn matches(&self, artifact: &LocalCopy) -> bool {
-        artifact.manifest_digest() == self.manifest_digest
-            && artifact.blocks().block_size() == self.block_size
-            && artifact.algorithm() == self.algorithm
+    fn matches(&self, copy: &LocalCopy) -> bool {
+        copy.manifest_digest() == self.manifest_digest
+            && copy.blocks().block_size() == self.block_size
+            && copy.algorithm() == self.algorithm
     }
 }
 

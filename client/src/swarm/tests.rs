@@ -78,7 +78,7 @@ fn model_bytes(manifest: &Manifest, seed: u64) -> Vec<Vec<u8>> {
         .collect()
 }
 
-fn new_artifact(manifest: &Arc<Manifest>) -> NewCopy {
+fn new_copy(manifest: &Arc<Manifest>) -> NewCopy {
     NewCopy {
         model: manifest.model.clone(),
         generation: 1,
@@ -92,7 +92,7 @@ pub(super) struct Node {
     dir: tempfile::TempDir,
     store: Store,
     pub(super) swarm: Swarm,
-    pub(super) artifact: Arc<LocalCopy>,
+    pub(super) copy: Arc<LocalCopy>,
     address: SocketAddr,
     node_id: String,
     stop: CancellationToken,
@@ -140,9 +140,9 @@ impl Node {
         let store = tokio::task::spawn_blocking(move || Store::open(config).unwrap())
             .await
             .unwrap();
-        let new = new_artifact(manifest);
+        let new = new_copy(manifest);
         let opened = store.clone();
-        let artifact = tokio::task::spawn_blocking(move || opened.begin(new).unwrap())
+        let copy = tokio::task::spawn_blocking(move || opened.begin(new).unwrap())
             .await
             .unwrap();
         let hello = HelloConfig {
@@ -176,7 +176,7 @@ impl Node {
             dir,
             store,
             swarm,
-            artifact,
+            copy,
             address,
             node_id: format!("{name}:25001"),
             stop,
@@ -215,14 +215,14 @@ impl Node {
     /// Writes blocks as a seed does.
     pub(super) fn fill(&self, bytes: &[Vec<u8>], blocks: impl IntoIterator<Item = u32>) {
         for block in blocks {
-            let r = self.artifact.blocks().locate(block).unwrap();
+            let r = self.copy.blocks().locate(block).unwrap();
             let part = &bytes[r.file][r.offset as usize..r.offset as usize + r.len as usize];
-            self.artifact.write_own_block(block, part).unwrap();
+            self.copy.write_own_block(block, part).unwrap();
         }
     }
 
     fn all(&self) -> std::ops::Range<u32> {
-        0..self.artifact.blocks().len()
+        0..self.copy.blocks().len()
     }
 
     fn fetch(
@@ -233,12 +233,12 @@ impl Node {
         let cancel = CancellationToken::new();
         let bad = self.bad.clone();
         let sink: BadSources = Arc::new(move |b| bad.lock().push(b));
-        let (swarm, artifact, counters) = (self.swarm.clone(), self.artifact.clone(), self.counters.clone());
+        let (swarm, copy, counters) = (self.swarm.clone(), self.copy.clone(), self.counters.clone());
         let (peers, seal, token) = (peers.clone(), seal.clone(), cancel.clone());
         (
             tokio::spawn(async move {
                 swarm
-                    .replicate(artifact, peers, seal, (counters, Arc::default()), sink, token)
+                    .replicate(copy, peers, seal, (counters, Arc::default()), sink, token)
                     .await
             }),
             cancel,
@@ -247,10 +247,10 @@ impl Node {
 
     fn assert_equals(&self, bytes: &[Vec<u8>]) {
         for block in self.all() {
-            let r = self.artifact.blocks().locate(block).unwrap();
+            let r = self.copy.blocks().locate(block).unwrap();
             let want = &bytes[r.file][r.offset as usize..r.offset as usize + r.len as usize];
             assert!(
-                self.artifact.read_block(block).unwrap() == want,
+                self.copy.read_block(block).unwrap() == want,
                 "{}: block {block} differs",
                 self.node_id
             );
@@ -259,9 +259,8 @@ impl Node {
 
     /// The path of a model file in the staging directory, for tests that damage it.
     fn staging_file(&self, path: &str) -> PathBuf {
-        let mut files = self.artifact.manifest().files.iter();
-        self.artifact
-            .file_path(files.position(|f| f.path == path).unwrap())
+        let mut files = self.copy.manifest().files.iter();
+        self.copy.file_path(files.position(|f| f.path == path).unwrap())
     }
 
     /// Flips a bit in every block of a file directly on disk, without the store's knowledge.
@@ -274,9 +273,9 @@ impl Node {
     }
 
     async fn wait_for(&self, what: &str, holds: impl Fn(&LocalCopy) -> bool) {
-        let mut progress = self.artifact.progress();
+        let mut progress = self.copy.progress();
         let waited = tokio::time::timeout(PATIENCE, async {
-            while !holds(&self.artifact) {
+            while !holds(&self.copy) {
                 progress.changed().await.unwrap();
             }
         });
@@ -284,7 +283,7 @@ impl Node {
             waited.await.is_ok(),
             "{}: {what} did not come; has {} blocks",
             self.node_id,
-            self.artifact.have_count()
+            self.copy.have_count()
         );
     }
 

@@ -182,10 +182,10 @@ fn worker_process(root: String) {
     if std::env::var_os(ENV_DELETE).is_some() {
         return store.delete(&model(), Default::default()).unwrap();
     }
-    let artifact = store.begin(new(&truth)).unwrap();
+    let copy = store.begin(new(&truth)).unwrap();
     say("begun");
-    for block in (0..artifact.blocks().len())
-        .filter(|&b| !artifact.has(b))
+    for block in (0..copy.blocks().len())
+        .filter(|&b| !copy.has(b))
         .collect::<Vec<_>>()
     {
         let mut bytes = truth.blocks[block as usize].clone();
@@ -194,12 +194,11 @@ fn worker_process(root: String) {
             Some("publish::skip_checks") if block % 2 == 1 => continue,
             _ => {}
         }
-        artifact
-            .write_block(block, &truth.digests[block as usize], &bytes)
+        copy.write_block(block, &truth.digests[block as usize], &bytes)
             .unwrap();
         say(&format!("block {block}"));
     }
-    artifact.publish(&truth.seal).unwrap();
+    copy.publish(&truth.seal).unwrap();
     say("published");
 }
 
@@ -311,16 +310,16 @@ fn check_final(root: &Path) -> Result<bool, String> {
 fn check_after(root: &Path, truth: &Truth, verified: &BTreeSet<u32>) -> Result<BTreeSet<u32>, String> {
     let there = check_final(root)?;
     let store = open(root);
-    let artifact = store.begin(new(truth)).map_err(|e| e.to_string())?;
-    let staged = matches!(artifact.state(), CopyState::Staged { .. });
+    let copy = store.begin(new(truth)).map_err(|e| e.to_string())?;
+    let staged = matches!(copy.state(), CopyState::Staged { .. });
     if there != staged {
         return Err(format!(
             "final folder: {there}, but the store says staged: {staged}"
         ));
     }
-    let held: BTreeSet<u32> = artifact.added(0).into_iter().collect();
+    let held: BTreeSet<u32> = copy.added(0).into_iter().collect();
     for &block in &held {
-        if artifact.read_block(block).map_err(|e| e.to_string())? != truth.blocks[block as usize] {
+        if copy.read_block(block).map_err(|e| e.to_string())? != truth.blocks[block as usize] {
             return Err(format!("block {block} is offered with wrong bytes"));
         }
     }
@@ -339,18 +338,17 @@ fn check_after(root: &Path, truth: &Truth, verified: &BTreeSet<u32>) -> Result<B
 /// Completes the copy in this process, and asserts that resuming works and leaves no temporary files.
 fn finish(root: &Path, truth: &Truth) {
     let store = open(root);
-    let artifact = store.begin(new(truth)).unwrap();
+    let copy = store.begin(new(truth)).unwrap();
     for block in 0..truth.map.len() {
-        artifact
-            .write_block(
-                block,
-                &truth.digests[block as usize],
-                &truth.blocks[block as usize],
-            )
-            .unwrap();
+        copy.write_block(
+            block,
+            &truth.digests[block as usize],
+            &truth.blocks[block as usize],
+        )
+        .unwrap();
     }
-    artifact.publish(&truth.seal).unwrap();
-    drop((store, artifact));
+    copy.publish(&truth.seal).unwrap();
+    drop((store, copy));
     assert_eq!(check_final(root), Ok(true));
     let store = open(root);
     std::assert_matches!(store.holdings()[0].state, CopyState::Staged { .. });
@@ -521,27 +519,27 @@ fn only_journaled_blocks_are_kept_after_a_failed_sync() {
     let truth = truth();
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let artifact = store.begin(new(&truth)).unwrap();
+    let copy = store.begin(new(&truth)).unwrap();
     let write = |block: u32| {
-        artifact.write_block(
+        copy.write_block(
             block,
             &truth.digests[block as usize],
             &truth.blocks[block as usize],
         )
     };
     write(0).unwrap();
-    artifact.flush().unwrap();
+    copy.flush().unwrap();
     let broken = Broken::new("flush::fail_sync");
     write(1).unwrap();
-    assert!(artifact.flush().is_err(), "by the flusher's hand or by ours");
-    assert!(artifact.closed().is_some());
+    assert!(copy.flush().is_err(), "by the flusher's hand or by ours");
+    assert!(copy.closed().is_some());
     assert!(store.find(&model()).is_none() && store.holdings().is_empty());
-    assert!(write(2).is_err() && artifact.publish(&truth.seal).is_err());
+    assert!(write(2).is_err() && copy.publish(&truth.seal).is_err());
     drop(broken);
     // Block 1 may be in the page cache without ever having reached the disk, so it must be fetched again.
     let again = store.begin(new(&truth)).unwrap();
     assert_eq!(again.added(0), [0]);
-    drop((again, artifact, store));
+    drop((again, copy, store));
     finish(dir.path(), &truth);
 }
 

@@ -41,9 +41,9 @@ async fn local_files_are_read_exactly_once() {
         .acquire(&[&sources[0], "", &sources[2], by_url.as_str()], &[&root])
         .await
         .unwrap();
-    assert_eq!(Some(seal), node.artifact.seal_if_whole());
+    assert_eq!(Some(seal), node.copy.seal_if_whole());
     assert_eq!(node.bytes(), [big.clone(), small, odd].concat());
-    assert_eq!(node.counters.load(), (node.artifact.blocks().total_bytes(), 0));
+    assert_eq!(node.counters.load(), (node.copy.blocks().total_bytes(), 0));
 
     // The copy is now complete, so only the file without a checksum needs its source.
     let again = node
@@ -53,7 +53,7 @@ async fn local_files_are_read_exactly_once() {
     assert_eq!(again, seal);
     assert_eq!(
         node.counters.load().0,
-        node.artifact.blocks().total_bytes() + BLOCK as u64
+        node.copy.blocks().total_bytes() + BLOCK as u64
     );
 }
 
@@ -199,7 +199,7 @@ async fn a_wrong_checksum_discards_the_file() {
     assert_eq!(node.bytes(), declared);
 
     // That happens even if no block is missing, but only once. A second mismatch is blamed on the source.
-    node.artifact.forget(&[0, 1, 2]).unwrap();
+    node.copy.forget(&[0, 1, 2]).unwrap();
     for block in 0..3 {
         node.write(block, &actual[block as usize * BLOCK..][..BLOCK]);
     }
@@ -228,11 +228,11 @@ async fn blocks_from_peers_are_kept_only_if_the_checksum_matches() {
         node.write(0, &part(&data, 0));
         node.write_from_peer(1, &part(&data, 1));
         node.write_from_peer(3, &part(&lie, 3));
-        assert_eq!(node.artifact.unproven(0..4), [1, 3]);
+        assert_eq!(node.copy.unproven(0..4), [1, 3]);
         // The origin of each block survives a restart.
         node.restart();
         assert_eq!(node.held(), [0, 1, 3]);
-        assert_eq!(node.artifact.unproven(0..4), [1, 3]);
+        assert_eq!(node.copy.unproven(0..4), [1, 3]);
         node.acquire(&[&path], &[&root]).await.unwrap();
         assert_eq!(node.bytes(), data);
         assert_eq!(node.counters.load().0, blocks_read * BLOCK as u64);
@@ -318,8 +318,8 @@ async fn corrupt_blocks_are_forgotten_despite_another_failure_or_a_cancellation(
         node.write(block, &data[block as usize * BLOCK..][..BLOCK]);
     }
     let context = Arc::new(Context::new(
-        node.artifact.manifest(),
-        Sink::Copy(node.artifact.clone()),
+        node.copy.manifest(),
+        Sink::Copy(node.copy.clone()),
         AllowList::default(),
         node.counters.clone(),
         quick(),
@@ -342,7 +342,7 @@ async fn corrupt_blocks_are_forgotten_despite_another_failure_or_a_cancellation(
     });
     let under_way = file.writes.token();
     let mut files = JoinSet::new();
-    let (task_context, copy, task_file) = (context.clone(), node.artifact.clone(), file.clone());
+    let (task_context, copy, task_file) = (context.clone(), node.copy.clone(), file.clone());
     files.spawn(async move { one_pass(&task_context, &copy, &task_file).await });
     while !file.writes.is_closed() {
         tokio::task::yield_now().await;
@@ -406,7 +406,7 @@ async fn is_noticed_meanwhile(checksum: fn(&[u8]) -> Checksum, change: fn(fs::Fi
     let data = noise(64 * BLOCK, 1);
     let path = source(&root, "f", &data);
     let node = Node::new(vec![manifest_file("f", data.len(), checksum(&data))]);
-    let mut progress = node.artifact.progress();
+    let mut progress = node.copy.progress();
     let (sources, allow) = ([path.as_str()], [root.as_str()]);
     let (run, ()) = tokio::join!(node.acquire(&sources, &allow), async {
         // Wait for the first block, which shows that the file is open.
@@ -439,7 +439,7 @@ async fn cancellation_keeps_verified_blocks() {
     let path = source(&root, "f", &data);
     let node = Node::with_file(&data);
     let cancel = CancellationToken::new();
-    let mut progress = node.artifact.progress();
+    let mut progress = node.copy.progress();
     let task = node.task(&[&path], &[&root]);
     let (result, ()) = tokio::join!(acquire(task, quick(), cancel.clone()), async {
         progress.changed().await.unwrap();
@@ -488,10 +488,10 @@ async fn hung_share_uses_only_its_quota_and_does_not_block_other_downloads() {
             no_progress_timeout: Duration::from_millis(50),
             ..quick()
         };
-        let (artifact, allow) = (node.artifact.clone(), AllowList::parse(&[&root]).unwrap());
+        let (copy, allow) = (node.copy.clone(), AllowList::parse(&[&root]).unwrap());
         Arc::new(Context::new(
-            node.artifact.manifest(),
-            Sink::Copy(artifact),
+            node.copy.manifest(),
+            Sink::Copy(copy),
             allow,
             node.counters.clone(),
             config,
@@ -595,10 +595,10 @@ async fn verified_file_is_not_hashed_again_unless_its_blocks_change() {
         assert_eq!(node.counters.checked(), data.len() as u64);
         node.restart();
     }
-    node.artifact.forget(&[1]).unwrap();
+    node.copy.forget(&[1]).unwrap();
     node.write_from_peer(1, &noise(BLOCK, 2));
     node.acquire(&["/nowhere/f"], &["/nowhere"]).await.unwrap_err();
-    assert_eq!(node.artifact.have_count(), 0);
+    assert_eq!(node.copy.have_count(), 0);
 }
 
 #[tokio::test]
@@ -616,11 +616,11 @@ async fn restarted_seed_continues_the_checksum_of_unchanged_blocks() {
             node.write(block as u32, &data[block * BLOCK..][..BLOCK]);
         }
         if change == "rot before the rescan" {
-            std::os::unix::fs::FileExt::write_all_at(&*node.artifact.file(0).unwrap(), b"rot", 0).unwrap();
+            std::os::unix::fs::FileExt::write_all_at(&*node.copy.file(0).unwrap(), b"rot", 0).unwrap();
         }
         node.restart();
         if change == "replaced after it" {
-            node.artifact.forget(&[1]).unwrap();
+            node.copy.forget(&[1]).unwrap();
             node.write_from_peer(1, &noise(BLOCK, 2));
         }
         node.acquire(&[source.to_str().unwrap()], &[dir.path().to_str().unwrap()])
@@ -644,7 +644,7 @@ async fn extra_digest_does_not_cover_blocks_of_a_replaced_source() {
     let (sources, allow) = ([source.to_str().unwrap()], [dir.path().to_str().unwrap()]);
     std::fs::write(&source, &data).unwrap();
     node.acquire(&sources, &allow).await.unwrap();
-    node.artifact.forget(&[11]).unwrap();
+    node.copy.forget(&[11]).unwrap();
     node.restart();
 
     data[5 * BLOCK] ^= 1;
@@ -703,7 +703,7 @@ async fn write_that_finishes_after_the_drain_timeout_does_not_count() {
     let mut node = Node::new_with(vec![file], |config| {
         config.unjournaled_limit_bytes = BLOCK as u64;
     });
-    let journal = HeldJournal::of(&node.artifact);
+    let journal = HeldJournal::of(&node.copy);
     let config = SourceConfig {
         drain_timeout: Duration::from_millis(20),
         ..quick()
@@ -713,11 +713,11 @@ async fn write_that_finishes_after_the_drain_timeout_does_not_count() {
     writers_wait(node.store.as_ref().unwrap(), true).await;
     cancel.cancel();
     assert!(run.await.unwrap().unwrap_err().is_canceled());
-    assert!(node.artifact.closed().is_some(), "nothing counts any more");
-    let counted = node.artifact.have_count();
+    assert!(node.copy.closed().is_some(), "nothing counts any more");
+    let counted = node.copy.have_count();
     journal.release();
     writers_wait(node.store.as_ref().unwrap(), false).await;
-    assert_eq!(node.artifact.have_count(), counted);
+    assert_eq!(node.copy.have_count(), counted);
     let again = tokio::task::spawn_blocking(move || {
         node.restart();
         node
@@ -732,7 +732,7 @@ async fn write_that_finishes_after_the_drain_timeout_does_not_count() {
 async fn dropped_source_file_is_closed_only_when_a_call_permit_is_free() {
     let data = noise(BLOCK, 1);
     let node = Node::with_file(&data);
-    let turns = shared::Buffers::new(&Sink::Copy(node.artifact.clone()), &source_limits());
+    let turns = shared::Buffers::new(&Sink::Copy(node.copy.clone()), &source_limits());
     let mut calls = Vec::new();
     for _ in 0..limits::SOURCE_CALLS_PER_TASK {
         calls.push(turns.call(Duration::from_secs(60)).await.unwrap());
@@ -783,7 +783,7 @@ async fn corrupt_file_among_many_small_ones_is_named_and_never_stored() {
         failure.code == "checksum_mismatch" && failure.message.contains("'f70'"),
         "{failure}"
     );
-    assert!(!node.artifact.has(70));
+    assert!(!node.copy.has(70));
 
     source(&root, "f70", &data[70]);
     node.acquire(&paths, &[&root]).await.unwrap();

@@ -69,7 +69,7 @@ struct Node {
     root: TempDir,
     /// `None` only within `restart`.
     store: Option<Store>,
-    artifact: Arc<LocalCopy>,
+    copy: Arc<LocalCopy>,
     counters: Arc<TransferCounters>,
 }
 
@@ -95,7 +95,7 @@ impl Node {
             total_size_bytes: files.iter().map(|f| f.size_bytes).sum(),
             files,
         };
-        let artifact = store
+        let copy = store
             .begin(NewCopy {
                 model,
                 generation: 1,
@@ -107,7 +107,7 @@ impl Node {
         Self {
             root,
             store: Some(store),
-            artifact,
+            copy,
             counters: Arc::default(),
         }
     }
@@ -128,7 +128,7 @@ impl Node {
     fn task(&self, sources: &[&str], allow: &[&str]) -> AcquireTask {
         AcquireTask {
             inboxes: Default::default(),
-            artifact: self.artifact.clone(),
+            copy: self.copy.clone(),
             sources: Sources(sources.iter().map(|s| (*s).to_owned()).collect()),
             allow: AllowList::parse(allow).unwrap(),
             expected_seal: None,
@@ -160,43 +160,40 @@ impl Node {
 
     /// The content of all blocks on disk, in order.
     fn bytes(&self) -> Vec<u8> {
-        (0..self.artifact.blocks().len())
-            .flat_map(|b| self.artifact.read_block(b).unwrap())
+        (0..self.copy.blocks().len())
+            .flat_map(|b| self.copy.read_block(b).unwrap())
             .collect()
     }
 
     /// Blocks held, as a list.
     fn held(&self) -> Vec<u32> {
-        (0..self.artifact.blocks().len())
-            .filter(|&b| self.artifact.has(b))
+        (0..self.copy.blocks().len())
+            .filter(|&b| self.copy.has(b))
             .collect()
     }
 
     fn write(&self, block: u32, bytes: &[u8]) {
-        self.artifact.write_own_block(block, bytes).unwrap();
+        self.copy.write_own_block(block, bytes).unwrap();
     }
 
     fn write_from_peer(&self, block: u32, bytes: &[u8]) {
         let announced = Algorithm::Blake3.digest(bytes);
-        self.artifact.write_block(block, &announced, bytes).unwrap();
+        self.copy.write_block(block, &announced, bytes).unwrap();
     }
 
     /// Flushes and closes the store, then reopens it and rehashes the blocks.
     fn restart(&mut self) {
         let new = NewCopy {
-            model: self.artifact.model().clone(),
+            model: self.copy.model().clone(),
             generation: 1,
-            manifest: self.artifact.manifest().clone(),
+            manifest: self.copy.manifest().clone(),
             block_size: BLOCK as u32,
             algorithm: Algorithm::Blake3,
         };
-        self.artifact.flush().unwrap();
+        self.copy.flush().unwrap();
         // The store's lock is released only with its last handle, so replace the copy's handle too.
         let placeholder = Node::new(vec![manifest_file("x", 1, Checksum::Opaque(String::new()))]);
-        drop(std::mem::replace(
-            &mut self.artifact,
-            placeholder.artifact.clone(),
-        ));
+        drop(std::mem::replace(&mut self.copy, placeholder.copy.clone()));
         drop(self.store.take());
         // An abandoned write may still hold a handle for a moment.
         let until = std::time::Instant::now() + Duration::from_secs(60);
@@ -208,7 +205,7 @@ impl Node {
                 opened => break opened.unwrap(),
             }
         };
-        self.artifact = store.begin(new).unwrap();
+        self.copy = store.begin(new).unwrap();
         self.store = Some(store);
     }
 }

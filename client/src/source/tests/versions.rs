@@ -57,7 +57,7 @@ async fn only_the_same_version_of_the_same_object_is_resumed() {
             .await;
             let mut node = Node::without_checksum(SIZE);
             node.acquire_from(&server.url(paths[0])).await.unwrap();
-            node.artifact.forget(missing).unwrap();
+            node.copy.forget(missing).unwrap();
             node.restart();
             let data = noise(SIZE, if resumes { 1 } else { 2 });
             *served.lock() = (data.clone(), headers[1]);
@@ -79,9 +79,9 @@ async fn a_local_file_is_resumed_only_with_a_matching_record() {
         std::fs::write(&other, noise(SIZE, 2)).unwrap();
         let mut node = Node::without_checksum(SIZE);
         node.acquire(&[&path], &[root]).await.unwrap();
-        node.artifact.forget(&[3]).unwrap();
+        node.copy.forget(&[3]).unwrap();
         node.restart();
-        let record = node.artifact.staging_folder().join(provenance::FILE_NAME);
+        let record = node.copy.staging_folder().join(provenance::FILE_NAME);
         match case {
             "replaced" => std::fs::rename(&other, &path).unwrap(),
             "no record" => std::fs::remove_file(record).unwrap(),

@@ -37,7 +37,7 @@ async fn ranges_fetch_every_byte_once() {
 
 /// A transfer that outranks the node's download.
 fn urgent_flow(node: &Node) -> crate::downlink::Flow {
-    let (link, mut urgent) = (&node.artifact.resources().downlink, node.artifact.model().clone());
+    let (link, mut urgent) = (&node.copy.resources().downlink, node.copy.model().clone());
     urgent.revision = "urgent".into();
     link.set_levels(vec![(mooncake_model_files::awaited::Key::of_version(&urgent), 1)]);
     link.open(&urgent)
@@ -50,10 +50,7 @@ async fn queued_requests_also_yield_to_a_higher_ranked_transfer() {
     let data = noise((SLOTS + 1) * 2 * BLOCK, 1);
     let node = Node::with_file(&data);
     let higher = urgent_flow(&node);
-    let (link, model) = (
-        node.artifact.resources().downlink.clone(),
-        node.artifact.model().clone(),
-    );
+    let (link, model) = (node.copy.resources().downlink.clone(), node.copy.model().clone());
     let releases: [Arc<Notify>; SLOTS] = Default::default();
     let (has_yielded, yielded) = std::sync::mpsc::channel();
     let server = Server::start(move |request| {
@@ -134,7 +131,7 @@ async fn many_files_take_one_request_each_and_empty_files_take_none() {
         files.values().flatten().copied().collect::<Vec<_>>()
     );
     assert_eq!(server.requests().len(), 29, "an empty file needs no request");
-    assert_eq!(server.served(), node.artifact.blocks().total_bytes());
+    assert_eq!(server.served(), node.copy.blocks().total_bytes());
 }
 
 #[tokio::test]
@@ -213,17 +210,17 @@ async fn blocks_are_held_before_the_file_is_complete() {
     })
     .await;
     let node = Node::with_file(&data);
-    let mut progress = node.artifact.progress();
+    let mut progress = node.copy.progress();
     let patient = SourceConfig {
         no_progress_timeout: Duration::from_secs(30),
         ..quick()
     };
     let task = node.task(&[&server.url("f")], &[&server.url("")]);
     let (result, ()) = tokio::join!(acquire(task, patient, CancellationToken::new()), async {
-        while !node.artifact.has(0) {
+        while !node.copy.has(0) {
             progress.changed().await.unwrap();
         }
-        assert!(node.artifact.seal_if_whole().is_none());
+        assert!(node.copy.seal_if_whole().is_none());
         release.notify_one();
     });
     result.unwrap();

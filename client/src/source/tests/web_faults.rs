@@ -662,19 +662,16 @@ async fn canceling_a_stalled_download_is_prompt_and_keeps_blocks() {
         no_progress_timeout: Duration::from_secs(3600),
         ..quick()
     };
-    let mut progress = node.artifact.progress();
+    let mut progress = node.copy.progress();
     let task = node.task(&[&server.url("f")], &[&server.url("")]);
     let (result, ()) = tokio::join!(acquire(task, patient, cancel.clone()), async {
         // Only the first request stalls. Wait until the second has delivered its blocks.
-        while !node.artifact.has(2) || !node.artifact.has(3) {
+        while !node.copy.has(2) || !node.copy.has(3) {
             progress.changed().await.unwrap();
         }
         cancel.cancel();
     });
     failed(result, "canceled", false, &[]);
-    assert!(
-        [2, 3].iter().all(|&b| node.artifact.has(b)),
-        "verified blocks stay"
-    );
-    assert!(!node.artifact.has(1), "half a block is nothing");
+    assert!([2, 3].iter().all(|&b| node.copy.has(b)), "verified blocks stay");
+    assert!(!node.copy.has(1), "half a block is nothing");
 }

@@ -27,17 +27,17 @@ fn matching_files_are_kept_and_missing_ones_are_added() {
             remove::tree(&path.join(name)).unwrap();
         }
         let inode = path.metadata().unwrap().ino();
-        let artifact = store.begin(new(&manifest)).unwrap();
-        reuse(&store, &artifact);
-        assert_eq!(artifact.have_count(), blocks_kept, "{removed:?}");
-        let seal = fill(&artifact);
+        let copy = store.begin(new(&manifest)).unwrap();
+        reuse(&store, &copy);
+        assert_eq!(copy.have_count(), blocks_kept, "{removed:?}");
+        let seal = fill(&copy);
         assert!(removed.iter().all(|name| !path.join(name).exists()));
-        check_folder(&artifact.publish(&seal).unwrap(), &artifact);
+        check_folder(&copy.publish(&seal).unwrap(), &copy);
         assert_eq!(path.metadata().unwrap().ino(), inode);
         assert!(store.recheck(&manifest.model).unwrap());
         assert_eq!(store.check_totals(), (0, 0), "nothing looks changed");
 
-        drop((store, artifact));
+        drop((store, copy));
         let store = open(dir.path());
         assert!(store.recheck(&manifest.model).unwrap());
         store.delete(&manifest.model, Fence::default()).unwrap();
@@ -53,9 +53,9 @@ fn differing_file_is_named_in_the_error_and_not_modified() {
     fs::set_permissions(&file, PermissionsExt::from_mode(0o644)).unwrap();
     flip(&file, 9);
     let edited = fs::read(&file).unwrap();
-    let artifact = store.begin(new(&manifest)).unwrap();
-    reuse(&store, &artifact);
-    let error = artifact.write_own_block(0, &bytes(&artifact, 0, 0)).unwrap_err();
+    let copy = store.begin(new(&manifest)).unwrap();
+    reuse(&store, &copy);
+    let error = copy.write_own_block(0, &bytes(&copy, 0, 0)).unwrap_err();
     assert_eq!(error.code(), "final_folder_exists");
     assert!(error.to_string().contains("a.bin exists already"), "{error}");
     store.delete(&manifest.model, Fence::default()).unwrap();
@@ -65,21 +65,21 @@ fn differing_file_is_named_in_the_error_and_not_modified() {
     let error = store.begin(new(&manifest)).unwrap_err();
     assert!(error.to_string().contains("a.bin exists already"), "{error}");
     fs::remove_file(&file).unwrap();
-    let artifact = publish(&store, &manifest);
-    check_folder(&path, &artifact);
+    let copy = publish(&store, &manifest);
+    check_folder(&path, &copy);
 }
 
 #[test]
 fn a_directory_that_is_moved_away_during_the_transfer_is_not_published() {
     let dir = tempfile::tempdir().unwrap();
     let (store, manifest, path) = without_records(dir.path());
-    let artifact = store.begin(new(&manifest)).unwrap();
-    let seal = fill(&artifact);
+    let copy = store.begin(new(&manifest)).unwrap();
+    let seal = fill(&copy);
     fs::rename(&path, dir.path().join("moved")).unwrap();
-    assert_eq!(artifact.publish(&seal).unwrap_err().code(), "staging_closed");
-    let artifact = publish(&store, &manifest);
-    check_folder(&path, &artifact);
-    check_folder(&dir.path().join("moved"), &artifact);
+    assert_eq!(copy.publish(&seal).unwrap_err().code(), "staging_closed");
+    let copy = publish(&store, &manifest);
+    check_folder(&path, &copy);
+    check_folder(&dir.path().join("moved"), &copy);
 }
 
 #[test]

@@ -14,7 +14,7 @@ fn store_directory_is_locked_while_the_store_or_a_copy_is_open() {
         "{error}"
     );
     // A copy's handle that outlives the store keeps the directory locked.
-    let artifact = store.begin(new(&usual())).unwrap();
+    let copy = store.begin(new(&usual())).unwrap();
     let id = store.store_id().to_owned();
     drop(store);
     std::assert_matches!(
@@ -22,10 +22,10 @@ fn store_directory_is_locked_while_the_store_or_a_copy_is_open() {
         Err(StoreError::Locked { .. })
     );
     std::assert_matches!(
-        artifact.write_own_block(0, &bytes(&artifact, 0, 0)),
+        copy.write_own_block(0, &bytes(&copy, 0, 0)),
         Err(WriteError::Closed { .. })
     );
-    drop(artifact);
+    drop(copy);
     let store = open(dir.path());
     assert_eq!(store.store_id(), id);
     drop(store);
@@ -51,10 +51,10 @@ fn check_identity_fails_when_an_internal_file_is_removed() {
 fn a_copy_whose_record_was_removed_can_be_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let artifact = publish(&store, &usual());
-    fs::remove_file(artifact.layout.published_record_path()).unwrap();
-    store.delete(artifact.model(), Fence::default()).unwrap();
-    assert!(!artifact.final_path().exists());
+    let copy = publish(&store, &usual());
+    fs::remove_file(copy.layout.published_record_path()).unwrap();
+    store.delete(copy.model(), Fence::default()).unwrap();
+    assert!(!copy.final_path().exists());
 }
 
 #[test]
@@ -115,9 +115,8 @@ fn space_is_checked_before_the_transfer() {
     );
 
     // Once staging has begun, the space is allocated or reserved.
-    let artifact = store.begin(new(&manifest("m", &[("f", 8 << 20)]))).unwrap();
-    let taken =
-        tree::allocated_bytes(artifact.dir.handle(), artifact.manifest()) + artifact.unallocated_bytes();
+    let copy = store.begin(new(&manifest("m", &[("f", 8 << 20)]))).unwrap();
+    let taken = tree::allocated_bytes(copy.dir.handle(), copy.manifest()) + copy.unallocated_bytes();
     assert_eq!(taken, 8 << 20);
 }
 
@@ -179,10 +178,10 @@ fn published_copies_are_checked_when_the_store_opens() {
     for (what, harm, stays) in cases {
         let dir = tempfile::tempdir().unwrap();
         let store = open(dir.path());
-        let artifact = store.begin(new(&usual())).unwrap();
-        let seal = fill(&artifact);
-        let path = artifact.publish(&seal).unwrap();
-        drop((store, artifact));
+        let copy = store.begin(new(&usual())).unwrap();
+        let seal = fill(&copy);
+        let path = copy.publish(&seal).unwrap();
+        drop((store, copy));
         for file in ["a.bin", "sub/dir/b.bin"] {
             fs::set_permissions(path.join(file), PermissionsExt::from_mode(0o644)).unwrap();
         }
@@ -196,14 +195,10 @@ fn published_copies_are_checked_when_the_store_opens() {
         let store = open(dir.path());
         assert_eq!(store.recheck(&usual().model).unwrap(), stays, "{what}");
         assert_eq!(path.exists(), what != "all gone", "{what}");
-        let artifact = store.begin(new(&usual())).unwrap();
-        assert_eq!(
-            matches!(artifact.state(), CopyState::Staged { .. }),
-            stays,
-            "{what}"
-        );
+        let copy = store.begin(new(&usual())).unwrap();
+        assert_eq!(matches!(copy.state(), CopyState::Staged { .. }), stays, "{what}");
         if !stays {
-            check_folder(&artifact.publish(&fill(&artifact)).unwrap(), &artifact);
+            check_folder(&copy.publish(&fill(&copy)).unwrap(), &copy);
         }
     }
 }
@@ -218,12 +213,12 @@ fn set_time(path: &Path) {
 fn published_copy_that_is_removed_at_runtime_is_fetched_again() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let artifact = store.begin(new(&usual())).unwrap();
-    let path = artifact.publish(&fill(&artifact)).unwrap();
-    assert!(store.recheck(artifact.model()).unwrap());
+    let local_copy = store.begin(new(&usual())).unwrap();
+    let path = local_copy.publish(&fill(&local_copy)).unwrap();
+    assert!(store.recheck(local_copy.model()).unwrap());
     let moved = dir.path().join("moved");
     fs::rename(&path, &moved).unwrap();
-    assert!(!store.recheck(artifact.model()).unwrap());
+    assert!(!store.recheck(local_copy.model()).unwrap());
     assert_eq!(store.holdings(), []);
     let second = store.begin(new(&usual())).unwrap();
     assert_eq!(second.state(), CopyState::Partial);
@@ -232,13 +227,13 @@ fn published_copy_that_is_removed_at_runtime_is_fetched_again() {
     let third = store.begin(new(&usual())).unwrap();
     assert_eq!(third.state(), CopyState::Partial, "begin looks by itself");
     store.remove_staging(third.model()).unwrap();
-    drop((store, artifact, second, third));
+    drop((store, local_copy, second, third));
 
     // A directory that someone restores is accepted after a full rehash. A corrupt one is not modified.
     let store = open(dir.path());
-    let artifact = store.begin(new(&usual())).unwrap();
-    artifact.publish(&fill(&artifact)).unwrap();
-    drop((store, artifact));
+    let local_copy = store.begin(new(&usual())).unwrap();
+    local_copy.publish(&fill(&local_copy)).unwrap();
+    drop((store, local_copy));
     fs::remove_dir_all(&path).unwrap();
     copy(&moved, &path);
     let store = open(dir.path());
@@ -250,8 +245,10 @@ fn published_copy_that_is_removed_at_runtime_is_fetched_again() {
     let store = open(dir.path());
     assert_eq!(store.holdings(), []);
     assert!(path.join("a.bin").exists(), "not ours to move");
-    let artifact = store.begin(new(&usual())).unwrap();
-    let error = artifact.write_own_block(0, &bytes(&artifact, 0, 0)).unwrap_err();
+    let local_copy = store.begin(new(&usual())).unwrap();
+    let error = local_copy
+        .write_own_block(0, &bytes(&local_copy, 0, 0))
+        .unwrap_err();
     assert_eq!(error.code(), "final_folder_exists");
 }
 
@@ -274,10 +271,10 @@ fn damaged_record_does_not_affect_other_models() {
     let store = open(dir.path());
     let models = ["a", "b", "c", "d"].map(|id| manifest(id, &[("f", 300_000)]));
     for (i, m) in models.iter().enumerate() {
-        let artifact = store.begin(new(m)).unwrap();
-        let seal = fill(&artifact);
+        let copy = store.begin(new(m)).unwrap();
+        let seal = fill(&copy);
         if i < 2 {
-            artifact.publish(&seal).unwrap();
+            copy.publish(&seal).unwrap();
         }
     }
     drop(store);
@@ -353,9 +350,9 @@ fn fencing_tokens_are_kept_per_model_across_a_restart() {
 fn model_with_only_empty_files_is_published() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let artifact = store.begin(new(&manifest("e", &[("a", 0), ("b/c", 0)]))).unwrap();
-    assert_eq!(artifact.state(), CopyState::Whole);
-    let path = artifact.publish(&artifact.seal_if_whole().unwrap()).unwrap();
+    let copy = store.begin(new(&manifest("e", &[("a", 0), ("b/c", 0)]))).unwrap();
+    assert_eq!(copy.state(), CopyState::Whole);
+    let path = copy.publish(&copy.seal_if_whole().unwrap()).unwrap();
     assert_eq!(fs::metadata(path.join("b/c")).unwrap().len(), 0);
 }
 
@@ -394,12 +391,12 @@ fn a_copy_that_cannot_be_examined_is_left_alone() {
     }
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let artifact = store.begin(new(&usual())).unwrap();
-    let path = artifact.publish(&fill(&artifact)).unwrap();
+    let copy = store.begin(new(&usual())).unwrap();
+    let path = copy.publish(&fill(&copy)).unwrap();
     let staged = CopyState::Staged {
         local_path: path.clone(),
     };
-    let error = without_descriptors(|| store.recheck(artifact.model())).unwrap_err();
+    let error = without_descriptors(|| store.recheck(copy.model())).unwrap_err();
     assert!(
         matches!(error, StoreError::Unexamined { .. }) && error.retryable(),
         "{error}"
@@ -410,10 +407,10 @@ fn a_copy_that_cannot_be_examined_is_left_alone() {
 
     // At startup too, the copy is neither offered nor moved, and it is loaded once it can be examined.
     let plumbing = store.inner.plumbing.clone();
-    let record = artifact.layout.published_record_path();
+    let record = copy.layout.published_record_path();
     let looked = without_descriptors(|| recover::staged(&plumbing, record, None).map(|a| a.is_some()));
     assert!(looked.is_err() && path.exists() && record.exists());
-    store.inner.artifacts.lock().clear();
+    store.inner.copies.lock().clear();
     assert_eq!(store.begin(new(&usual())).unwrap().state(), staged);
     assert_eq!(store.holdings().len(), 1);
     let quarantine = dir.path().join(".mooncake/quarantine");
@@ -444,14 +441,14 @@ fn symbolic_links_are_not_followed() {
     let dir = tempfile::tempdir().unwrap();
     let elsewhere = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let artifact = store.begin(new(&usual())).unwrap();
-    let data = artifact.folder();
+    let copy = store.begin(new(&usual())).unwrap();
+    let data = copy.folder();
     fs::remove_dir_all(data.join("sub")).unwrap();
     std::os::unix::fs::symlink(elsewhere.path(), data.join("sub")).unwrap();
     fs::create_dir(elsewhere.path().join("dir")).unwrap();
-    assert!(tree::create(artifact.dir.handle(), artifact.manifest()).is_err());
-    assert!(tree::sync_folders(artifact.dir.handle(), artifact.manifest(), || (), || ()).is_err());
-    assert!(artifact.write_own_block(3, &bytes(&artifact, 3, 0)).is_err());
+    assert!(tree::create(copy.dir.handle(), copy.manifest()).is_err());
+    assert!(tree::sync_folders(copy.dir.handle(), copy.manifest(), || (), || ()).is_err());
+    assert!(copy.write_own_block(3, &bytes(&copy, 3, 0)).is_err());
     assert_eq!(
         fs::read_dir(elsewhere.path().join("dir")).unwrap().count(),
         0,
@@ -477,18 +474,18 @@ fn resume_fails_while_an_unrelated_directory_is_at_the_final_path() {
 fn concurrent_callers_compute_the_root_once() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let artifact = store.begin(new(&usual())).unwrap();
-    fill_quietly(&artifact);
+    let copy = store.begin(new(&usual())).unwrap();
+    fill_quietly(&copy);
     let start = std::sync::Barrier::new(16);
     std::thread::scope(|scope| {
         for _ in 0..16 {
             scope.spawn(|| {
                 start.wait();
-                artifact.seal_if_whole().unwrap()
+                copy.seal_if_whole().unwrap()
             });
         }
     });
-    assert_eq!(artifact.roots_computed.load(Ordering::Relaxed), 1);
+    assert_eq!(copy.roots_computed.load(Ordering::Relaxed), 1);
 }
 
 /// For sparse files, a block that the rescan finds written no longer counts as reserved space.
@@ -496,40 +493,40 @@ fn concurrent_callers_compute_the_root_once() {
 fn rescanned_block_no_longer_counts_as_unallocated() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let artifact = store.begin(new(&usual())).unwrap();
-    fill_quietly(&artifact);
-    artifact.flush().unwrap();
-    drop((store, artifact));
+    let copy = store.begin(new(&usual())).unwrap();
+    fill_quietly(&copy);
+    copy.flush().unwrap();
+    drop((store, copy));
     let store = open(dir.path());
-    let artifact = store.find(&usual().model).unwrap();
-    artifact.rescan(&|| false); // Wait for the background rescan to end.
-    artifact.forget(&[1]).unwrap();
+    let copy = store.find(&usual().model).unwrap();
+    copy.rescan(&|| false); // Wait for the background rescan to end.
+    copy.forget(&[1]).unwrap();
     let len = u64::from(BLOCK);
-    let data = bytes(&artifact, 1, 0);
+    let data = bytes(&copy, 1, 0);
     let recorded = Recorded {
         digest: Algorithm::Blake3.digest(&data),
         own: true,
     };
     let mut unallocated = crate::store::space::Unallocated::new(3);
     (0..3).for_each(|block| unallocated.insert(block, BLOCK));
-    artifact.if_staging(|staging| staging.set_prepared(unallocated));
-    artifact.rescan_block(1, recorded, &mut Default::default(), |_| ());
-    assert_eq!(artifact.unallocated_bytes(), 2 * len);
+    copy.if_staging(|staging| staging.set_prepared(unallocated));
+    copy.rescan_block(1, recorded, &mut Default::default(), |_| ());
+    assert_eq!(copy.unallocated_bytes(), 2 * len);
 }
 
 #[test]
 fn resume_reserves_space_for_a_sparse_file_but_not_for_a_complete_one() {
     let (dir, len) = (tempfile::tempdir().unwrap(), u64::from(BLOCK));
     let (store, files) = (open(dir.path()), manifest("org/m", &[("a", len), ("b", len)]));
-    let artifact = store.begin(new(&files)).unwrap();
-    fill_quietly(&artifact);
-    artifact.forget(&[1]).unwrap();
-    artifact.flush().unwrap();
-    let path = artifact.folder().join("b");
-    drop((store, artifact));
+    let copy = store.begin(new(&files)).unwrap();
+    fill_quietly(&copy);
+    copy.forget(&[1]).unwrap();
+    copy.flush().unwrap();
+    let path = copy.folder().join("b");
+    drop((store, copy));
     std::fs::File::create(path).unwrap().set_len(len).unwrap();
     let store = open(dir.path());
-    let artifact = store.begin(new(&files)).unwrap();
-    assert_eq!((artifact.have_count(), artifact.unallocated_bytes()), (1, len));
+    let copy = store.begin(new(&files)).unwrap();
+    assert_eq!((copy.have_count(), copy.unallocated_bytes()), (1, len));
     assert_eq!(store.reserved_bytes(), len);
 }

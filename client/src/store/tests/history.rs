@@ -35,15 +35,15 @@ proptest! {
         let dir = tempfile::tempdir().unwrap();
         let m = usual();
         let mut store = open(dir.path());
-        let mut artifact = store.begin(new(&m)).unwrap();
+        let mut copy = store.begin(new(&m)).unwrap();
         let mut held: BTreeMap<u32, u64> = BTreeMap::new();
         let mut order: Vec<u32> = Vec::new();
         let mut staged = false;
         for op in ops {
             match op {
                 Op::Write(b, v) => {
-                    let data = bytes(&artifact, b, v);
-                    let result = artifact.write_block(b, &Algorithm::Blake3.digest(&data), &data);
+                    let data = bytes(&copy, b, v);
+                    let result = copy.write_block(b, &Algorithm::Blake3.digest(&data), &data);
                     match held.get(&b) {
                         Some(&have) if have != v => {
                             let refused = matches!(result, Err(WriteError::AlreadyHeld { .. }));
@@ -58,20 +58,20 @@ proptest! {
                     }
                 }
                 Op::WriteWrong(b) => {
-                    let wrong = artifact.write_block(b, &Digest::sha256(b"no"), &bytes(&artifact, b, 0));
+                    let wrong = copy.write_block(b, &Digest::sha256(b"no"), &bytes(&copy, b, 0));
                     let refused = matches!(wrong, Err(WriteError::DigestMismatch { .. }));
                     prop_assert!(refused);
                 }
                 Op::Forget(blocks) => {
-                    let result = artifact.forget(&blocks);
+                    let result = copy.forget(&blocks);
                     prop_assert_eq!(result.is_ok(), !staged);
                     if !staged {
                         held.retain(|b, _| !blocks.contains(b));
                     }
                 }
-                Op::Flush => artifact.flush().unwrap(),
+                Op::Flush => copy.flush().unwrap(),
                 Op::Restart(flipped) => {
-                    drop((store, artifact));
+                    drop((store, copy));
                     if !staged {
                         for b in flipped.iter().collect::<std::collections::BTreeSet<_>>() {
                             let range = mooncake_proto::manifest::BlockMap::new(&m, BLOCK).locate(*b).unwrap();
@@ -80,44 +80,44 @@ proptest! {
                         }
                     }
                     store = open(dir.path());
-                    artifact = store.begin(new(&m)).unwrap();
-                    order = artifact.added(0);
+                    copy = store.begin(new(&m)).unwrap();
+                    order = copy.added(0);
                     let mut sorted = order.clone();
                     sorted.sort();
                     prop_assert_eq!(sorted, held.keys().copied().collect::<Vec<_>>());
                 }
                 Op::PublishWrong => {
                     let seal = Seal { block_size_bytes: BLOCK, algorithm: Algorithm::Blake3, root: Digest::sha256(b"no") };
-                    prop_assert!(artifact.publish(&seal).is_err());
+                    prop_assert!(copy.publish(&seal).is_err());
                 }
                 Op::Publish => {
-                    if let Some(seal) = artifact.seal_if_whole() {
-                        let path = artifact.publish(&seal).unwrap();
+                    if let Some(seal) = copy.seal_if_whole() {
+                        let path = copy.publish(&seal).unwrap();
                         prop_assert!(path.join("sub/dir/b.bin").exists());
                         staged = true;
                     }
                 }
             }
             let whole = held.len() == 5;
-            prop_assert_eq!(artifact.added(0), order.clone());
-            prop_assert_eq!(artifact.have_count() as usize, held.len());
-            prop_assert_eq!(artifact.seal_if_whole().is_some(), whole);
-            let is_staged = matches!(artifact.state(), CopyState::Staged { .. });
+            prop_assert_eq!(copy.added(0), order.clone());
+            prop_assert_eq!(copy.have_count() as usize, held.len());
+            prop_assert_eq!(copy.seal_if_whole().is_some(), whole);
+            let is_staged = matches!(copy.state(), CopyState::Staged { .. });
             prop_assert_eq!(is_staged, staged);
             let mut verified = 0;
             for b in 0..5 {
-                prop_assert_eq!(artifact.has(b), held.contains_key(&b));
-                let read = artifact.read_block(b).ok();
+                prop_assert_eq!(copy.has(b), held.contains_key(&b));
+                let read = copy.read_block(b).ok();
                 if let Some(read) = &read {
                     verified += read.len() as u64;
-                    prop_assert_eq!(artifact.digest(b), Some(Algorithm::Blake3.digest(read)));
+                    prop_assert_eq!(copy.digest(b), Some(Algorithm::Blake3.digest(read)));
                 }
-                prop_assert!(read == held.get(&b).map(|&v| bytes(&artifact, b, v)));
+                prop_assert!(read == held.get(&b).map(|&v| bytes(&copy, b, v)));
             }
-            prop_assert_eq!(artifact.verified_bytes(), verified);
+            prop_assert_eq!(copy.verified_bytes(), verified);
             let objects = m.files.iter().enumerate().flat_map(|(f, file)| (0..file.chunk_count).map(move |c| (f, file.chunk_range(c))));
-            let done = objects.filter(|(f, r)| artifact.blocks().overlapping(*f, r.clone()).all(|b| held.contains_key(&b))).count();
-            prop_assert_eq!(artifact.objects_done(), done as u64);
+            let done = objects.filter(|(f, r)| copy.blocks().overlapping(*f, r.clone()).all(|b| held.contains_key(&b))).count();
+            prop_assert_eq!(copy.objects_done(), done as u64);
         }
     }
 }

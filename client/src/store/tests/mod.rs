@@ -89,20 +89,18 @@ fn new(manifest: &Arc<Manifest>) -> NewCopy {
 }
 
 /// The right bytes of a block (variant 0), or other bytes of the same length.
-fn bytes(artifact: &LocalCopy, block: u32, variant: u64) -> Vec<u8> {
+fn bytes(copy: &LocalCopy, block: u32, variant: u64) -> Vec<u8> {
     content(
         u64::from(block) * 31 + variant + 1,
-        artifact.blocks().locate(block).unwrap().len as usize,
+        copy.blocks().locate(block).unwrap().len as usize,
     )
 }
 
-fn fill(artifact: &Arc<LocalCopy>) -> Seal {
-    for block in 0..artifact.blocks().len() {
-        artifact
-            .write_own_block(block, &bytes(artifact, block, 0))
-            .unwrap();
+fn fill(copy: &Arc<LocalCopy>) -> Seal {
+    for block in 0..copy.blocks().len() {
+        copy.write_own_block(block, &bytes(copy, block, 0)).unwrap();
     }
-    artifact.seal_if_whole().unwrap()
+    copy.seal_if_whole().unwrap()
 }
 
 fn open(root: &Path) -> Store {
@@ -110,9 +108,9 @@ fn open(root: &Path) -> Store {
 }
 
 fn publish(store: &Store, manifest: &Arc<Manifest>) -> Arc<LocalCopy> {
-    let artifact = store.begin(new(manifest)).unwrap();
-    artifact.publish(&fill(&artifact)).unwrap();
-    artifact
+    let copy = store.begin(new(manifest)).unwrap();
+    copy.publish(&fill(&copy)).unwrap();
+    copy
 }
 
 /// [`usual`] under another name, with the checksums of the content that [`fill`] gave to `filled`.
@@ -127,16 +125,16 @@ fn with_checksums(id: &str, filled: &LocalCopy) -> Arc<Manifest> {
     Arc::new(manifest)
 }
 
-fn reuse(store: &Store, artifact: &Arc<LocalCopy>) {
-    let reuse = store.reuse_files(artifact, &Reusable::default(), &|_| true);
+fn reuse(store: &Store, copy: &Arc<LocalCopy>) {
+    let reuse = store.reuse_files(copy, &Reusable::default(), &|_| true);
     while reuse.step() {}
 }
 
-fn check_folder(folder: &Path, artifact: &LocalCopy) {
-    for (f, file) in artifact.manifest().files.iter().enumerate() {
+fn check_folder(folder: &Path, copy: &LocalCopy) {
+    for (f, file) in copy.manifest().files.iter().enumerate() {
         let mut want = Vec::new();
-        for block in artifact.blocks().of_file(f) {
-            want.extend(bytes(artifact, block, 0));
+        for block in copy.blocks().of_file(f) {
+            want.extend(bytes(copy, block, 0));
         }
         let path = folder.join(&file.path);
         assert!(fs::read(&path).unwrap() == want, "{} differs", path.display());
@@ -171,68 +169,62 @@ fn copy_goes_from_partial_to_whole_to_published_as_blocks_are_written() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let mut changed = store.changed();
-    let artifact = store.begin(new(&usual())).unwrap();
+    let copy = store.begin(new(&usual())).unwrap();
     assert!(changed.has_changed().unwrap());
-    assert_eq!(artifact.state(), CopyState::Partial);
+    assert_eq!(copy.state(), CopyState::Partial);
     assert_eq!(
-        (
-            artifact.blocks().len(),
-            artifact.have_count(),
-            artifact.objects_done()
-        ),
+        (copy.blocks().len(), copy.have_count(), copy.objects_done()),
         (5, 0, 0)
     );
-    assert!(artifact.seal_if_whole().is_none());
-    assert!(artifact.read_block(0).is_err() && artifact.block_file(9).is_err());
-    assert!(artifact.object("nowhere").unwrap().is_none());
+    assert!(copy.seal_if_whole().is_none());
+    assert!(copy.read_block(0).is_err() && copy.block_file(9).is_err());
+    assert!(copy.object("nowhere").unwrap().is_none());
 
-    let progress = artifact.progress();
+    let progress = copy.progress();
     let object = "org/m/0/chunk-002"; // bytes 200,000 to 300,000: blocks 0 and 1
-    artifact.write_own_block(1, &bytes(&artifact, 1, 0)).unwrap();
+    copy.write_own_block(1, &bytes(&copy, 1, 0)).unwrap();
     assert!(progress.has_changed().unwrap());
-    assert!(!artifact.object(object).unwrap().unwrap().held);
-    artifact.write_own_block(0, &bytes(&artifact, 0, 0)).unwrap();
-    let range = artifact.object(object).unwrap().unwrap();
+    assert!(!copy.object(object).unwrap().unwrap().held);
+    copy.write_own_block(0, &bytes(&copy, 0, 0)).unwrap();
+    let range = copy.object(object).unwrap().unwrap();
     assert!(range.held && range.range == (200_000..300_000) && range.blocks == (0..2));
-    let file = fs::File::open(artifact.file_path(range.file)).unwrap();
+    let file = fs::File::open(copy.file_path(range.file)).unwrap();
     let mut got = vec![0; 100_000];
     file.read_exact_at(&mut got, range.range.start).unwrap();
-    let two = [bytes(&artifact, 0, 0), bytes(&artifact, 1, 0)].concat();
+    let two = [bytes(&copy, 0, 0), bytes(&copy, 1, 0)].concat();
     assert!(got == two[200_000..300_000]);
-    assert_eq!(artifact.objects_done(), 5);
+    assert_eq!(copy.objects_done(), 5);
 
     changed.mark_unchanged();
-    let seal = fill(&artifact);
+    let seal = fill(&copy);
     assert!(changed.has_changed().unwrap(), "whole is news");
-    assert_eq!(artifact.state(), CopyState::Whole);
-    assert_eq!(artifact.added(0), [1, 0, 2, 3, 4]);
+    assert_eq!(copy.state(), CopyState::Whole);
+    assert_eq!(copy.added(0), [1, 0, 2, 3, 4]);
     assert_eq!(
-        (artifact.added(3), artifact.added(5), artifact.added(99)),
+        (copy.added(3), copy.added(5), copy.added(99)),
         (vec![3, 4], vec![], vec![])
     );
     assert_eq!(store.holdings()[0].seal, Some(seal));
 
-    let path = artifact.publish(&seal).unwrap();
+    let path = copy.publish(&seal).unwrap();
     assert_eq!(path, dir.path().join("local/org--m/r1/safetensors"));
-    assert_eq!(artifact.publish(&seal).unwrap(), path, "idempotent");
+    assert_eq!(copy.publish(&seal).unwrap(), path, "idempotent");
     assert_eq!(
-        artifact.state(),
+        copy.state(),
         CopyState::Staged {
             local_path: path.clone()
         }
     );
-    check_folder(&path, &artifact);
-    assert_eq!(artifact.read_block(3).unwrap(), bytes(&artifact, 3, 0));
-    assert!(
-        artifact.object(object).unwrap().unwrap().held && artifact.file_path(range.file).starts_with(&path)
-    );
-    artifact.write_own_block(3, &bytes(&artifact, 3, 0)).unwrap();
+    check_folder(&path, &copy);
+    assert_eq!(copy.read_block(3).unwrap(), bytes(&copy, 3, 0));
+    assert!(copy.object(object).unwrap().unwrap().held && copy.file_path(range.file).starts_with(&path));
+    copy.write_own_block(3, &bytes(&copy, 3, 0)).unwrap();
     std::assert_matches!(
-        artifact.write_own_block(3, &bytes(&artifact, 3, 1)),
+        copy.write_own_block(3, &bytes(&copy, 3, 1)),
         Err(WriteError::AlreadyHeld { .. })
     );
-    assert!(artifact.forget(&[3]).is_err());
-    store.remove_staging(artifact.model()).unwrap();
+    assert!(copy.forget(&[3]).is_err());
+    store.remove_staging(copy.model()).unwrap();
     assert!(
         fs::read_dir(dir.path().join(".mooncake/staging"))
             .unwrap()
@@ -241,28 +233,28 @@ fn copy_goes_from_partial_to_whole_to_published_as_blocks_are_written() {
     );
 
     let before = store.holdings();
-    drop((store, artifact));
+    drop((store, copy));
     let store = open(dir.path());
     assert_eq!(store.holdings(), before, "staged at once after a restart");
-    let artifact = store
+    let copy = store
         .begin(NewCopy {
             generation: 7,
             ..new(&usual())
         })
         .unwrap();
     assert_eq!(
-        artifact.state(),
+        copy.state(),
         CopyState::Staged {
             local_path: path.clone()
         }
     );
-    assert_eq!(artifact.read_block(0).unwrap(), bytes(&artifact, 0, 0));
+    assert_eq!(copy.read_block(0).unwrap(), bytes(&copy, 0, 0));
     let other = manifest("org/m", &[("z", 1)]);
     std::assert_matches!(
         store.begin(new(&other)),
         Err(StoreError::FinalFolderExists { .. })
     );
-    drop((store, artifact));
+    drop((store, copy));
     assert_eq!(
         open(dir.path()).find(&usual().model).unwrap().generation(),
         7,
@@ -274,35 +266,34 @@ fn copy_goes_from_partial_to_whole_to_published_as_blocks_are_written() {
 fn mismatched_blocks_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let artifact = store.begin(new(&usual())).unwrap();
-    let good = bytes(&artifact, 0, 0);
+    let copy = store.begin(new(&usual())).unwrap();
+    let good = bytes(&copy, 0, 0);
     let digest = Algorithm::Blake3.digest(&good);
     std::assert_matches!(
-        artifact.write_block(0, &digest, &bytes(&artifact, 0, 1)),
+        copy.write_block(0, &digest, &bytes(&copy, 0, 1)),
         Err(WriteError::DigestMismatch { block: 0, .. })
     );
     std::assert_matches!(
-        artifact.write_block(0, &digest, &good[1..]),
+        copy.write_block(0, &digest, &good[1..]),
         Err(WriteError::WrongLength { .. })
     );
     std::assert_matches!(
-        artifact.write_block(5, &digest, &good),
+        copy.write_block(5, &digest, &good),
         Err(WriteError::NoSuchBlock { .. })
     );
-    assert_eq!((artifact.have_count(), artifact.added(0)), (0, vec![]));
+    assert_eq!((copy.have_count(), copy.added(0)), (0, vec![]));
     let raw = fs::read(staging_file(dir.path(), &usual(), "a.bin")).unwrap();
     assert!(raw.iter().all(|&b| b == 0), "not even written");
 
     let digests: Vec<_> = (0..5)
-        .map(|b| Algorithm::Blake3.digest(&bytes(&artifact, b, 0)))
+        .map(|b| Algorithm::Blake3.digest(&bytes(&copy, b, 0)))
         .collect();
     for (b, digest) in digests.iter().enumerate() {
-        artifact
-            .write_block(b as u32, digest, &bytes(&artifact, b as u32, 0))
+        copy.write_block(b as u32, digest, &bytes(&copy, b as u32, 0))
             .unwrap();
     }
-    assert_eq!(artifact.locks.state().held().digests(), digests);
-    let own = artifact.seal_if_whole().unwrap();
+    assert_eq!(copy.locks.state().held().digests(), digests);
+    let own = copy.seal_if_whole().unwrap();
     for wrong in [
         Seal {
             root: Digest::sha256(b"x"),
@@ -317,11 +308,11 @@ fn mismatched_blocks_are_rejected() {
             ..own
         },
     ] {
-        std::assert_matches!(artifact.publish(&wrong), Err(PublishError::RootMismatch { .. }));
+        std::assert_matches!(copy.publish(&wrong), Err(PublishError::RootMismatch { .. }));
     }
     assert!(!dir.path().join("local").exists());
-    artifact.forget(&[4]).unwrap();
-    std::assert_matches!(artifact.publish(&own), Err(PublishError::NotWhole { missing: 1 }));
+    copy.forget(&[4]).unwrap();
+    std::assert_matches!(copy.publish(&own), Err(PublishError::NotWhole { missing: 1 }));
     assert!(!dir.path().join("local").exists());
 }
 
@@ -369,30 +360,28 @@ fn invalid_assignment_is_rejected_before_anything_is_written() {
 fn resume_keeps_all_blocks_except_one_damaged_while_the_store_was_closed() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let artifact = store.begin(new(&usual())).unwrap();
+    let copy = store.begin(new(&usual())).unwrap();
     for block in [0, 1, 3] {
-        artifact
-            .write_own_block(block, &bytes(&artifact, block, 0))
-            .unwrap();
+        copy.write_own_block(block, &bytes(&copy, block, 0)).unwrap();
     }
-    artifact.flush().unwrap();
-    drop((store, artifact));
+    copy.flush().unwrap();
+    drop((store, copy));
     flip(&staging_file(dir.path(), &usual(), "a.bin"), u64::from(BLOCK) + 5);
 
     let store = open(dir.path());
-    let artifact = store.begin(new(&usual())).unwrap();
-    let mut have: Vec<_> = artifact.added(0);
+    let copy = store.begin(new(&usual())).unwrap();
+    let mut have: Vec<_> = copy.added(0);
     have.sort();
     assert_eq!(have, [0, 3], "block 1 is damaged, block 2 and 4 were never there");
-    assert!(artifact.read_block(1).is_err());
+    assert!(copy.read_block(1).is_err());
     // The block's loss is journaled, so the next start ignores it even though its bytes are correct again.
-    drop((store, artifact));
+    drop((store, copy));
     flip(&staging_file(dir.path(), &usual(), "a.bin"), u64::from(BLOCK) + 5);
     let store = open(dir.path());
-    let artifact = store.begin(new(&usual())).unwrap();
-    assert_eq!(artifact.have_count(), 2);
-    let seal = fill(&artifact);
-    check_folder(&artifact.publish(&seal).unwrap(), &artifact);
+    let copy = store.begin(new(&usual())).unwrap();
+    assert_eq!(copy.have_count(), 2);
+    let seal = fill(&copy);
+    check_folder(&copy.publish(&seal).unwrap(), &copy);
 }
 
 #[test]
@@ -402,11 +391,11 @@ fn recovered_blocks_are_offered_without_a_new_assignment() {
     let seal = fill(&store.begin(new(&usual())).unwrap());
     drop(store);
     let store = open(dir.path());
-    let artifact = store.find(&usual().model).unwrap();
-    artifact.rescan(&|| false); // Wait for the background rescan to end.
-    assert_eq!(artifact.state(), CopyState::Whole);
+    let copy = store.find(&usual().model).unwrap();
+    copy.rescan(&|| false); // Wait for the background rescan to end.
+    assert_eq!(copy.state(), CopyState::Whole);
     assert_eq!(store.holdings()[0].seal, Some(seal));
-    check_folder(&artifact.publish(&seal).unwrap(), &artifact);
+    check_folder(&copy.publish(&seal).unwrap(), &copy);
 }
 
 #[test]
@@ -468,8 +457,8 @@ fn another_manifest_or_layout_replaces_staging() {
 fn existing_entry_at_the_final_path_is_never_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let artifact = store.begin(new(&usual())).unwrap();
-    let seal = fill(&artifact);
+    let copy = store.begin(new(&usual())).unwrap();
+    let seal = fill(&copy);
     let path = dir.path().join("local/org--m/r1/safetensors");
     // The entry appears during the transfer: an empty directory, a file, or a dangling link.
     type Put = fn(&Path);
@@ -482,13 +471,13 @@ fn existing_entry_at_the_final_path_is_never_replaced() {
     for (what, put) in put {
         put(&path);
         let before = fs::symlink_metadata(&path).unwrap();
-        let error = artifact.publish(&seal).unwrap_err();
+        let error = copy.publish(&seal).unwrap_err();
         assert_eq!(error.code(), "final_folder_exists", "{what}: {error}");
         assert!(error.to_string().contains(path.to_str().unwrap()));
         assert_eq!(fs::symlink_metadata(&path).unwrap().ino(), before.ino());
         fs::remove_file(&path).or_else(|_| fs::remove_dir(&path)).unwrap();
     }
-    check_folder(&artifact.publish(&seal).unwrap(), &artifact);
+    check_folder(&copy.publish(&seal).unwrap(), &copy);
     // An entry that exists before the transfer begins is not replaced either.
     let foreign = dir.path().join("local/x/r1/safetensors");
     fs::create_dir_all(&foreign).unwrap();
@@ -501,21 +490,21 @@ fn existing_entry_at_the_final_path_is_never_replaced() {
 fn forgotten_blocks_can_be_rewritten_and_stay_forgotten_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    let artifact = store.begin(new(&usual())).unwrap();
-    fill(&artifact);
-    artifact.flush().unwrap();
-    artifact.forget(&[2, 2, 0]).unwrap();
-    assert!(!artifact.has(2) && artifact.digest(2).is_none());
-    assert_eq!((artifact.have_count(), artifact.state()), (3, CopyState::Partial));
+    let copy = store.begin(new(&usual())).unwrap();
+    fill(&copy);
+    copy.flush().unwrap();
+    copy.forget(&[2, 2, 0]).unwrap();
+    assert!(!copy.has(2) && copy.digest(2).is_none());
+    assert_eq!((copy.have_count(), copy.state()), (3, CopyState::Partial));
     // A forgotten block accepts different bytes.
-    artifact.write_own_block(0, &bytes(&artifact, 0, 1)).unwrap();
-    assert_eq!(artifact.added(5), [0]);
-    drop((store, artifact));
+    copy.write_own_block(0, &bytes(&copy, 0, 1)).unwrap();
+    assert_eq!(copy.added(5), [0]);
+    drop((store, copy));
     let store = open(dir.path());
-    let artifact = store.begin(new(&usual())).unwrap();
-    assert_eq!(artifact.have_count(), 4);
-    assert!(!artifact.has(2));
-    assert_eq!(artifact.read_block(0).unwrap(), bytes(&artifact, 0, 1));
+    let copy = store.begin(new(&usual())).unwrap();
+    assert_eq!(copy.have_count(), 4);
+    assert!(!copy.has(2));
+    assert_eq!(copy.read_block(0).unwrap(), bytes(&copy, 0, 1));
 }
 
 /// A commit can hold a copy's journal lock for a long time.
@@ -567,23 +556,23 @@ fn rehash_reports_progress_and_ends_once_with_any_number_of_threads() {
     flip(&staging_file(dir.path(), &usual(), "a.bin"), u64::from(BLOCK) + 5);
     // Closing the handle makes `begin_staging` open a new one, which the background rescan does not know.
     first.close("for the test");
-    let artifact = store.begin_staging(new(&usual()), &Reusable::default()).unwrap();
-    assert_eq!((artifact.have_count(), artifact.rehashed()), (0, false));
-    assert_eq!(artifact.rehash_step(1), Rehash::More);
-    assert_eq!((artifact.have_count(), artifact.rehashed()), (1, false));
-    assert!(artifact.verified_bytes() > 0, "it is seen to get on");
+    let copy = store.begin_staging(new(&usual()), &Reusable::default()).unwrap();
+    assert_eq!((copy.have_count(), copy.rehashed()), (0, false));
+    assert_eq!(copy.rehash_step(1), Rehash::More);
+    assert_eq!((copy.have_count(), copy.rehashed()), (1, false));
+    assert!(copy.verified_bytes() > 0, "it is seen to get on");
     // After one rescan is stopped, other threads can finish it.
-    artifact.rescan(&|| true);
-    assert!(!artifact.rehashed());
+    copy.rescan(&|| true);
+    assert!(!copy.rehashed());
     std::thread::scope(|scope| {
         for _ in 0..4 {
-            scope.spawn(|| artifact.rescan(&|| false));
+            scope.spawn(|| copy.rescan(&|| false));
         }
     });
-    assert!(artifact.rehashed());
-    assert_eq!((artifact.have_count(), artifact.has(1)), (4, false));
-    assert_eq!(artifact.rehash(), Rehash::Done);
-    drop((store, first, artifact));
+    assert!(copy.rehashed());
+    assert_eq!((copy.have_count(), copy.has(1)), (4, false));
+    assert_eq!(copy.rehash(), Rehash::Done);
+    drop((store, first, copy));
     let again = open(dir.path()).begin(new(&usual())).unwrap();
     assert_eq!(again.have_count(), 4, "the damaged one is not recorded any more");
 }
@@ -598,38 +587,36 @@ fn small_unjournaled_limit_delays_writers_without_deadlock() {
     };
     let store = Store::open(config).unwrap();
     let big = manifest("big", &[("f", 40 * u64::from(BLOCK))]);
-    let artifact = store.begin(new(&big)).unwrap();
+    let copy = store.begin(new(&big)).unwrap();
     std::thread::scope(|scope| {
         for _ in 0..4 {
             // All threads write all blocks, which is the worst case of duplicate writes.
-            scope.spawn(|| fill_quietly(&artifact));
+            scope.spawn(|| fill_quietly(&copy));
         }
     });
-    let mut added = artifact.added(0);
+    let mut added = copy.added(0);
     added.sort();
     assert_eq!(added, (0..40).collect::<Vec<_>>(), "each block once");
     // At most one block, which is all that the limit allows, is not yet journaled.
-    let journal = fs::read(artifact.layout.staging_path().join(JOURNAL)).unwrap();
+    let journal = fs::read(copy.layout.staging_path().join(JOURNAL)).unwrap();
     assert!(
         (journal.len() - 64) / 44 >= 39,
         "{} bytes of journal",
         journal.len()
     );
-    check_folder_bytes(&artifact);
+    check_folder_bytes(&copy);
 }
 
-fn fill_quietly(artifact: &Arc<LocalCopy>) {
-    for block in 0..artifact.blocks().len() {
-        artifact
-            .write_own_block(block, &bytes(artifact, block, 0))
-            .unwrap();
+fn fill_quietly(copy: &Arc<LocalCopy>) {
+    for block in 0..copy.blocks().len() {
+        copy.write_own_block(block, &bytes(copy, block, 0)).unwrap();
     }
 }
 
-fn check_folder_bytes(artifact: &LocalCopy) {
-    for block in 0..artifact.blocks().len() {
+fn check_folder_bytes(copy: &LocalCopy) {
+    for block in 0..copy.blocks().len() {
         assert!(
-            artifact.read_block(block).unwrap() == bytes(artifact, block, 0),
+            copy.read_block(block).unwrap() == bytes(copy, block, 0),
             "block {block}"
         );
     }

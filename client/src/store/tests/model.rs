@@ -103,7 +103,7 @@ impl World {
         (self.task, self.reader, self.store) = (None, None, None);
         self.store = Some(open_without_checkers(self.root.path(), self.direct_io));
         self.store()
-            .artifacts()
+            .copies()
             .iter()
             .for_each(|copy| copy.rescan(&|| false));
     }

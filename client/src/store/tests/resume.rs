@@ -11,20 +11,18 @@ fn large() -> Arc<Manifest> {
 
 fn with_two_blocks(root: &Path) -> Store {
     let store = open(root);
-    let artifact = store.begin(new(&large())).unwrap();
+    let copy = store.begin(new(&large())).unwrap();
     for block in 0..2 {
-        artifact
-            .write_own_block(block, &bytes(&artifact, block, 0))
-            .unwrap();
+        copy.write_own_block(block, &bytes(&copy, block, 0)).unwrap();
     }
-    artifact.flush().unwrap();
+    copy.flush().unwrap();
     store
 }
 
 fn restarted(root: &Path) -> Store {
     drop(with_two_blocks(root));
     let store = open(root);
-    store.artifacts()[0].rescan(&|| false);
+    store.copies()[0].rescan(&|| false);
     store
 }
 
@@ -33,13 +31,13 @@ fn finish(store: &Store) -> Result<u64, PublishError> {
     commit(&store.begin(new(&large())).unwrap())
 }
 
-fn commit(artifact: &Arc<LocalCopy>) -> Result<u64, PublishError> {
+fn commit(copy: &Arc<LocalCopy>) -> Result<u64, PublishError> {
     let read = AtomicU64::new(0);
     let count = |bytes| {
         read.fetch_add(bytes, Ordering::Relaxed);
         true
     };
-    check_folder(&artifact.commit(&fill(artifact), &count)?, artifact);
+    check_folder(&copy.commit(&fill(copy), &count)?, copy);
     Ok(read.into_inner())
 }
 
@@ -64,7 +62,7 @@ fn write_after_the_rescan_is_found_even_if_file_times_hide_it() {
         .open(staging_file(root.path(), &large(), "a.bin"))
         .unwrap();
     file.write_all_at(b"wrong", 0).unwrap();
-    store.artifacts()[0]
+    store.copies()[0]
         .bind(0)
         .unwrap()
         .restamp(version::Stamp::of_open(&file).unwrap());
@@ -76,14 +74,14 @@ fn write_after_the_rescan_is_found_even_if_file_times_hide_it() {
 fn reported_progress_includes_the_blocks_that_await_the_rescan() {
     let root = tempfile::tempdir().unwrap();
     let store = with_two_blocks(root.path());
-    store.artifacts()[0].close("for the test");
-    let artifact = store.begin_staging(new(&large()), &Reusable::default()).unwrap();
+    store.copies()[0].close("for the test");
+    let copy = store.begin_staging(new(&large()), &Reusable::default()).unwrap();
     for expected in [Some((0, HAD_BYTES)), Some((HAD_BYTES / 2, HAD_BYTES)), None] {
         assert_eq!(
-            (artifact.stored_bytes(), artifact.rescan_progress()),
+            (copy.stored_bytes(), copy.rescan_progress()),
             (HAD_BYTES, expected)
         );
-        artifact.rehash_step(1);
+        copy.rehash_step(1);
     }
 }
 
@@ -104,7 +102,7 @@ fn commit_does_not_repeat_the_rescan_of_a_sparse_file() {
     )
     .unwrap();
     let store = open(root.path());
-    store.artifacts()[0].rescan(&|| false);
+    store.copies()[0].rescan(&|| false);
     assert_eq!(finish(&store).unwrap(), 0);
 }
 
@@ -112,10 +110,9 @@ fn commit_does_not_repeat_the_rescan_of_a_sparse_file() {
 fn commit_does_not_reread_a_block_that_was_read_for_a_checksum() {
     let root = tempfile::tempdir().unwrap();
     let store = with_two_blocks(root.path());
-    let (artifact, mut read) = (store.begin(new(&large())).unwrap(), Vec::new());
-    artifact
-        .read_pieces(0, &mut [0; 4096], |piece| read.extend_from_slice(piece))
+    let (copy, mut read) = (store.begin(new(&large())).unwrap(), Vec::new());
+    copy.read_pieces(0, &mut [0; 4096], |piece| read.extend_from_slice(piece))
         .unwrap();
-    assert!(read == bytes(&artifact, 0, 0));
-    assert_eq!(commit(&artifact).unwrap(), HAD_BYTES / 2);
+    assert!(read == bytes(&copy, 0, 0));
+    assert_eq!(commit(&copy).unwrap(), HAD_BYTES / 2);
 }

@@ -12,7 +12,7 @@ use std::{
 const HEADER_BUFFER_BYTES: usize = 64 << 10;
 
 pub(in crate::swarm) struct Base {
-    pub(in crate::swarm) artifact: Arc<LocalCopy>,
+    pub(in crate::swarm) copy: Arc<LocalCopy>,
     /// The root digest of the base's seal. Peers compare it to confirm that they have the same base.
     pub(super) root: Digest,
     /// The index of the base's tensors. It is built on first use, because only a sender needs it.
@@ -20,17 +20,13 @@ pub(in crate::swarm) struct Base {
 }
 
 impl Base {
-    pub(super) fn new(artifact: Arc<LocalCopy>, root: Digest) -> Self {
+    pub(super) fn new(copy: Arc<LocalCopy>, root: Digest) -> Self {
         let index = OnceLock::new();
-        Self {
-            artifact,
-            root,
-            index,
-        }
+        Self { copy, root, index }
     }
 
     pub(in crate::swarm) fn offer(&self) -> pb::Base {
-        let model = self.artifact.model().clone();
+        let model = self.copy.model().clone();
         pb::Base {
             model_id: model.model_id,
             revision: model.revision,
@@ -42,26 +38,26 @@ impl Base {
 
     /// Returns `false` once the base is known to be damaged or removed.
     pub(in crate::swarm) fn is_usable(&self) -> bool {
-        self.artifact.closed().is_none() && self.artifact.damage().is_none()
+        self.copy.closed().is_none() && self.copy.damage().is_none()
     }
 
     /// Fills `bytes` from the base, starting at `at`, and returns whether that succeeded. Blocks the thread.
     pub(in crate::swarm) fn read(&self, at: Location, bytes: &mut [u8]) -> bool {
-        self.blocks(at, bytes.len()).is_some() && self.artifact.read_at(at.file as usize, at.offset, bytes)
+        self.blocks(at, bytes.len()).is_some() && self.copy.read_at(at.file as usize, at.offset, bytes)
     }
 
     /// The blocks of the base that contain the `len` bytes at `at`, or `None` if that range is out of bounds.
     pub(in crate::swarm) fn blocks(&self, at: Location, len: usize) -> Option<Range<u32>> {
         let (file, end) = (at.file as usize, at.offset.checked_add(len as u64)?);
-        (end <= self.artifact.manifest().files.get(file)?.size_bytes)
-            .then(|| self.artifact.blocks().overlapping(file, at.offset..end))
+        (end <= self.copy.manifest().files.get(file)?.size_bytes)
+            .then(|| self.copy.blocks().overlapping(file, at.offset..end))
     }
 
     /// Returns the index of the base's tensors. The first call blocks, because it reads the header of every weights
     /// file.
     pub(super) fn index(&self) -> &BaseIndex {
         self.index.get_or_init(|| {
-            let files = (0..).zip(&self.artifact.manifest().files);
+            let files = (0..).zip(&self.copy.manifest().files);
             let files = files.filter(|(_, file)| Format::of(&file.path).is_some());
             BaseIndex::new(files.filter_map(|(number, file)| {
                 let read = |offset, bytes: &mut [u8]| match self.read(Location::new(number, offset), bytes) {

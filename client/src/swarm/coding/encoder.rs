@@ -123,19 +123,19 @@ impl ModelEncoder {
     pub(in crate::swarm) fn encode(
         &self,
         encoders: &Pool<Encoder>,
-        artifact: &LocalCopy,
+        copy: &LocalCopy,
         block: u32,
         base: Option<&Base>,
         out: &mut Vec<u8>,
     ) -> Option<()> {
-        let BlockRange { file, offset, len } = artifact.blocks().locate(block)?;
-        let (len, recent) = (len as usize, artifact.recent(block, Reader::Peer));
+        let BlockRange { file, offset, len } = copy.blocks().locate(block)?;
+        let (len, recent) = (len as usize, copy.recent(block, Reader::Peer));
         let on_disk = recent
             .is_none()
-            .then(|| artifact.block_file(block))
+            .then(|| copy.block_file(block))
             .transpose()
             .ok()?;
-        let encoded = match self.header(artifact, file) {
+        let encoded = match self.header(copy, file) {
             Header::Awaits(_) => return None,
             Header::Unusable => None,
             Header::Known(tensors) => {
@@ -157,19 +157,17 @@ impl ModelEncoder {
         encoded
     }
 
-    fn header(&self, artifact: &LocalCopy, file: usize) -> Header {
+    fn header(&self, copy: &LocalCopy, file: usize) -> Header {
         let mut headers = self.headers.lock();
         match headers.by_file.get(&file) {
-            Some(Header::Awaits(block)) if artifact.has(*block) => {}
+            Some(Header::Awaits(block)) if copy.has(*block) => {}
             Some(known) => return known.clone(),
             None => {}
         }
-        let (entry, mut missing) = (&artifact.manifest().files[file], None);
+        let (entry, mut missing) = (&copy.manifest().files[file], None);
         let read = |offset: u64, bytes: &mut [u8]| -> io::Result<usize> {
-            let block = artifact.blocks().overlapping(file, offset..offset + 1).start;
-            let (data, start, len) = artifact
-                .block_file(block)
-                .inspect_err(|_| missing = Some(block))?;
+            let block = copy.blocks().overlapping(file, offset..offset + 1).start;
+            let (data, start, len) = copy.block_file(block).inspect_err(|_| missing = Some(block))?;
             let len = bytes.len().min((start + u64::from(len) - offset) as usize);
             data.read_exact_at(&mut bytes[..len], offset).map(|()| len)
         };
@@ -180,7 +178,7 @@ impl ModelEncoder {
             }
             (Err(_), Some(block)) => Header::Awaits(block),
             (unusable, _) => {
-                let (model, error) = (artifact.model(), unusable.err());
+                let (model, error) = (copy.model(), unusable.err());
                 tracing::debug!(%model, path = ?entry.path, ?error, "sending a file uncompressed");
                 Header::Unusable
             }

@@ -53,9 +53,9 @@ pub(crate) enum Compression {
 }
 
 /// Whether the block is of a file whose format the codec knows.
-pub(super) fn has_tensors(artifact: &LocalCopy, block: u32) -> bool {
-    let range = artifact.blocks().locate(block);
-    range.is_some_and(|range| Format::of(&artifact.manifest().files[range.file].path).is_some())
+pub(super) fn has_tensors(copy: &LocalCopy, block: u32) -> bool {
+    let range = copy.blocks().locate(block);
+    range.is_some_and(|range| Format::of(&copy.manifest().files[range.file].path).is_some())
 }
 
 /// Whether `share`, the ratio of encoded size to block size of recent deltas, is known and at most
@@ -116,9 +116,9 @@ impl Coding {
 
     /// Returns `model` as a base for deltas, or `None` if compression is off or this node has no intact copy.
     pub(super) fn base(&self, model: &ModelRef) -> Option<Arc<Base>> {
-        let artifact = self.store.find(model).filter(|_| self.mode != Compression::Off)?;
-        let root = artifact.is_published().then(|| artifact.seal_if_whole())??.root;
-        Some(self.bases.get(artifact.id, || Base::new(artifact.clone(), root)))
+        let copy = self.store.find(model).filter(|_| self.mode != Compression::Off)?;
+        let root = copy.is_published().then(|| copy.seal_if_whole())??.root;
+        Some(self.bases.get(copy.id, || Base::new(copy.clone(), root)))
     }
 
     /// Returns the first of a receiver's offered bases that this node has too, with its 1-based position in the offer.
@@ -130,8 +130,8 @@ impl Coding {
         })
     }
 
-    pub(super) fn encoder(&self, artifact: &LocalCopy) -> Arc<ModelEncoder> {
-        self.models.get(artifact.id, || {
+    pub(super) fn encoder(&self, copy: &LocalCopy) -> Arc<ModelEncoder> {
+        self.models.get(copy.id, || {
             let mut shared = self.cache.lock();
             let cache = shared
                 .upgrade()

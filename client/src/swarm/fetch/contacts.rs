@@ -226,7 +226,7 @@ impl Fetch {
         let subscribed = match link {
             Ok(link) => {
                 match link.subscribe(
-                    &self.artifact,
+                    &self.copy,
                     &self.decoding.offers,
                     peer,
                     self.events.clone(),
@@ -245,7 +245,7 @@ impl Fetch {
             Ok(ok) => ok,
             Err(error) => {
                 if listed.last_error.as_ref() != Some(&error) {
-                    tracing::info!(model = %self.artifact.model(), node = %address.node_id, error = %error.1, "a peer is out of reach; trying on");
+                    tracing::info!(model = %self.copy.model(), node = %address.node_id, error = %error.1, "a peer is out of reach; trying on");
                 }
                 listed.last_error = Some(error);
                 listed.failures += 1;
@@ -323,7 +323,7 @@ impl Fetch {
             return false;
         };
         listed.excused = true;
-        tracing::info!(model = %self.artifact.model(), node = %session.node_id, %reason, "the seed has other bytes by now, or a fault: asking it anew");
+        tracing::info!(model = %self.copy.model(), node = %session.node_id, %reason, "the seed has other bytes by now, or a fault: asking it anew");
         self.leave(peer, false);
         true
     }
@@ -347,7 +347,7 @@ impl Fetch {
     /// blocks are requested again.
     pub(super) fn renew(&mut self) {
         if let Some((&peer, session)) = self.sessions.iter().find(|(_, s)| s.link.is_superseded()) {
-            tracing::info!(model = %self.artifact.model(), node = %session.node_id, "switching to a faster RDMA connection");
+            tracing::info!(model = %self.copy.model(), node = %session.node_id, "switching to a faster RDMA connection");
             self.leave(peer, false);
         }
     }
@@ -408,7 +408,7 @@ impl Fetch {
             return;
         };
         let node_id = session.node_id.clone();
-        tracing::warn!(model = %self.artifact.model(), node = %node_id, %reason, "leaving a bad peer");
+        tracing::warn!(model = %self.copy.model(), node = %node_id, %reason, "leaving a bad peer");
         if let Some(listed) = self.listed.get_mut(&node_id) {
             listed.last_error = Some((
                 WaitReason::PeerRefused,
@@ -424,7 +424,7 @@ impl Fetch {
         let listed = self.listed.iter();
         let unreachable =
             listed.filter(|(_, listed)| matches!(listed.last_error, Some((WaitReason::PeerConnection, _))));
-        self.artifact
+        self.copy
             .activity
             .set_unreachable_peers(unreachable.map(|(id, _)| id.clone()).collect());
         let absent = self
@@ -439,7 +439,7 @@ impl Fetch {
         let Some(listed) = absent.filter(|_| {
             !has_outstanding && !self.swarm.config.download.is_reached() || self.sessions.is_empty()
         }) else {
-            return self.artifact.activity.set_peer_obstacle(None);
+            return self.copy.activity.set_peer_obstacle(None);
         };
         let PeerAddress {
             node_id,
@@ -454,7 +454,7 @@ impl Fetch {
             ),
         };
         obstacle.peer.clone_from(node_id);
-        self.artifact.activity.set_peer_obstacle(Some(obstacle));
+        self.copy.activity.set_peer_obstacle(Some(obstacle));
     }
 }
 

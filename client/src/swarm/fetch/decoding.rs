@@ -83,17 +83,17 @@ pub(in crate::swarm) struct Failure {
 }
 
 impl Decoding {
-    pub(super) fn new(swarm: &Inner, artifact: &LocalCopy, savings: Arc<Savings>) -> Self {
+    pub(super) fn new(swarm: &Inner, copy: &LocalCopy, savings: Arc<Savings>) -> Self {
         let candidates = savings.candidates.iter().take(MAX_BASES);
         let bases = Vec::from_iter(candidates.filter_map(|model| swarm.coding.base(model)));
         Self {
             offers: bases.iter().map(|base| base.offer()).collect(),
             bases,
             savings,
-            encoder: swarm.coding.encoder(artifact),
+            encoder: swarm.coding.encoder(copy),
             link_speed: LinkSpeed::new(
                 swarm.resources.limits.codec_cores(),
-                artifact.manifest().total_size_bytes,
+                copy.manifest().total_size_bytes,
             ),
             delta_share: None,
             retries: HashMap::new(),
@@ -103,20 +103,15 @@ impl Decoding {
 
 /// The blocks to fetch first: file headers, which a relay needs in order to encode the rest of each file, and the
 /// signature file, which may cause the whole model to be rejected.
-pub(super) fn header_blocks(artifact: &LocalCopy) -> impl Iterator<Item = u32> {
-    artifact
-        .manifest()
-        .files
-        .iter()
-        .enumerate()
-        .flat_map(|(at, file)| {
-            let bytes = match Format::of(&file.path) {
-                Some(Format::Gguf) => GGUF_HEADER_BYTES,
-                None if file.path == mooncake_proto::manifest::SIGNATURE_FILE => file.size_bytes,
-                other => u64::from(other.is_some()),
-            };
-            artifact.blocks().overlapping(at, 0..bytes.min(file.size_bytes))
-        })
+pub(super) fn header_blocks(copy: &LocalCopy) -> impl Iterator<Item = u32> {
+    copy.manifest().files.iter().enumerate().flat_map(|(at, file)| {
+        let bytes = match Format::of(&file.path) {
+            Some(Format::Gguf) => GGUF_HEADER_BYTES,
+            None if file.path == mooncake_proto::manifest::SIGNATURE_FILE => file.size_bytes,
+            other => u64::from(other.is_some()),
+        };
+        copy.blocks().overlapping(at, 0..bytes.min(file.size_bytes))
+    })
 }
 
 impl Fetch {
@@ -161,7 +156,7 @@ impl Fetch {
             || form == Form::Raw
             || session.coding.failures[0] >= MAX_FAILURES
             || session.link.transport() != TCP
-            || !has_tensors(&self.artifact, block)
+            || !has_tensors(&self.copy, block)
         {
             return (pb::Encoding::Raw, None);
         }
@@ -222,7 +217,7 @@ impl Fetch {
         let (decoders, len) = (job.coding.decoders.clone(), job.len);
         self.spawn_write(
             async move { decoders.reserve(decoders.bytes_for(len)).await },
-            move |artifact| job.run(artifact, received, &encoded),
+            move |copy| job.run(copy, received, &encoded),
         );
     }
 
@@ -243,14 +238,14 @@ impl Fetch {
         };
         self.decoding.retries.insert(block, next);
         if let Some(base) = &base {
-            base_blocks.iter().for_each(|block| base.artifact.suspect(*block));
+            base_blocks.iter().for_each(|block| base.copy.suspect(*block));
         }
         if let Some(session) = self.sessions.get_mut(&peer) {
             let failures = &mut session.coding.failures[usize::from(base.is_some())];
             *failures += 1;
             if *failures == 1 {
-                let (model, node) = (self.artifact.model(), &session.node_id);
-                let base = base.map(|base| tracing::field::display(base.artifact.model().clone()));
+                let (model, node) = (self.copy.model(), &session.node_id);
+                let base = base.map(|base| tracing::field::display(base.copy.model().clone()));
                 tracing::info!(%model, %node, base, block, "a compressed block is wrong; requesting it again");
             }
             let base_blocks = Vec::from_iter(base_blocks);
@@ -270,11 +265,9 @@ struct Job {
 }
 
 impl Job {
-    fn run(self, artifact: &Arc<LocalCopy>, received: Received, encoded: &[u8]) -> Done {
-        let (mut bytes, mut base_blocks) = (
-            artifact.resources().buffers.take(self.len as usize),
-            BTreeSet::new(),
-        );
+    fn run(self, copy: &Arc<LocalCopy>, received: Received, encoded: &[u8]) -> Done {
+        let (mut bytes, mut base_blocks) =
+            (copy.resources().buffers.take(self.len as usize), BTreeSet::new());
         bytes.grow_to(self.len as usize).fill(0);
         let mut read_base = |at, bytes: &mut [u8]| {
             self.base.as_ref().is_some_and(|base| {
@@ -286,7 +279,7 @@ impl Job {
         let decoders = &self.coding.decoders;
         let decoded = decoders.with(|decoder| decoder.decode(encoded, &mut read_base, &mut bytes));
         let (peer, block, digest) = (received.peer, received.block, received.digest);
-        match decoded.map(|()| received.write(artifact, bytes.into())) {
+        match decoded.map(|()| received.write(copy, bytes.into())) {
             Ok((.., Err(WriteError::DigestMismatch { .. }))) | Err(_) => Done::Undecodable(Failure {
                 peer,
                 block,
@@ -302,7 +295,7 @@ impl Job {
                 }
                 if let Some(base) = base {
                     self.coding
-                        .note_base(&self.savings, artifact.model(), base.artifact.model());
+                        .note_base(&self.savings, copy.model(), base.copy.model());
                 }
                 Done::Written(outcome)
             }

@@ -171,10 +171,7 @@ impl Fetch {
     /// Opens and closes lanes as the tuner allows.
     pub(super) fn tune_lanes(&mut self) {
         let (now, now_us, limits) = (Instant::now(), self.now_us(), self.swarm.resources.limits);
-        let (peers, block_bytes) = (
-            self.sessions.len(),
-            f64::from(self.artifact.blocks().block_size()),
-        );
+        let (peers, block_bytes) = (self.sessions.len(), f64::from(self.copy.blocks().block_size()));
         let total_bytes = self.widening.arrived_bytes(&self.sessions);
         // A peer's window is half of the node's, and a connection needs two requests to stay busy.
         let max_in_window = (limits.window_bytes as f64 / 4.0 / block_bytes) as usize;
@@ -247,7 +244,7 @@ impl Fetch {
         lanes.dialing -= 1;
         if let Some(link) = link
             && let Ok(subscription) = link.subscribe(
-                &self.artifact,
+                &self.copy,
                 coding.offer().as_slice(),
                 peer,
                 self.events.clone(),
@@ -285,7 +282,7 @@ mod tests {
         let (swarm, address) = (node.swarm.inner.clone(), holder.peer(true));
         let mut fetch = Fetch::new(
             swarm.clone(),
-            node.artifact.clone(),
+            node.copy.clone(),
             Arc::default(),
             Arc::default(),
             Arc::new(drop),

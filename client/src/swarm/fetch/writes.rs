@@ -25,11 +25,11 @@ pub(super) struct Received {
 pub(in crate::swarm) type Outcome = (PeerIndex, u32, Result<(), WriteError>);
 
 impl Received {
-    pub(super) fn write(self, artifact: &Arc<LocalCopy>, bytes: Payload<'_>) -> Outcome {
+    pub(super) fn write(self, copy: &Arc<LocalCopy>, bytes: Payload<'_>) -> Outcome {
         (
             self.peer,
             self.block,
-            artifact.write(self.block, bytes, Some(self.digest)).map(drop),
+            copy.write(self.block, bytes, Some(self.digest)).map(drop),
         )
     }
 }
@@ -45,7 +45,7 @@ impl Fetch {
     /// Whether the disk is so far behind that no more blocks should be requested.
     pub(super) fn is_write_queue_full(&self) -> bool {
         let depth = self.swarm.config.max_writers.div_ceil(2).max(1) as u64;
-        self.writing_bytes >= depth * u64::from(self.artifact.blocks().block_size())
+        self.writing_bytes >= depth * u64::from(self.copy.blocks().block_size())
     }
 
     /// Removes a block from the write queue's counters, whether or not its write succeeded.
@@ -60,8 +60,8 @@ impl Fetch {
             let owned = bytes.consume(|bytes| bytes.into_owned(&self.swarm.resources.buffers));
             self.batch.queued.push((received, owned));
         } else {
-            self.spawn_write(async {}, move |artifact| {
-                Done::Written(bytes.consume(|bytes| received.write(artifact, bytes)))
+            self.spawn_write(async {}, move |copy| {
+                Done::Written(bytes.consume(|bytes| received.write(copy, bytes)))
             });
         }
     }
@@ -75,10 +75,10 @@ impl Fetch {
             }
             let blocks: Vec<_> = self.batch.queued.drain(..count).collect();
             self.batch.running += 1;
-            self.spawn_write(async {}, move |artifact| {
+            self.spawn_write(async {}, move |copy| {
                 let outcomes = blocks
                     .into_iter()
-                    .map(|(received, bytes)| received.write(artifact, bytes));
+                    .map(|(received, bytes)| received.write(copy, bytes));
                 Done::BatchWritten(outcomes.collect())
             });
         }
@@ -90,13 +90,13 @@ impl Fetch {
         memory: impl Future<Output: Send + 'static> + Send + 'static,
         write: impl FnOnce(&Arc<LocalCopy>) -> Done + Send + 'static,
     ) {
-        let (artifact, on_disk) = (self.artifact.clone(), self.on_disk.clone());
+        let (copy, on_disk) = (self.copy.clone(), self.on_disk.clone());
         self.tasks.spawn(async move {
             let memory = memory.await;
-            let slot = artifact.write_slot(false).await;
+            let slot = copy.write_slot(false).await;
             let write = on_disk.spawn_blocking(move || {
                 let _held = (slot, memory);
-                write(&artifact)
+                write(&copy)
             });
             write.await.expect("writing a block does not panic")
         });
@@ -129,7 +129,7 @@ impl Fetch {
             }
             Err(e) => {
                 let code = e.code();
-                let message = format!("transfer of {}: {e}", self.artifact.model());
+                let message = format!("transfer of {}: {e}", self.copy.model());
                 let retryable = matches!(code, "disk_error" | "staging_closed");
                 return Err(TaskFailure {
                     code: code.to_owned(),

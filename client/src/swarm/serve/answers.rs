@@ -48,9 +48,9 @@ impl Peer {
         .await
     }
 
-    pub(super) fn serve_from(&self, subscription: u32, artifact: Option<Arc<LocalCopy>>) {
+    pub(super) fn serve_from(&self, subscription: u32, copy: Option<Arc<LocalCopy>>) {
         if let Some(served) = self.subscriptions.lock().get_mut(&subscription) {
-            (served.artifact, served.encoder) = (artifact, None);
+            (served.copy, served.encoder) = (copy, None);
         }
     }
 
@@ -85,16 +85,11 @@ impl Peer {
         if fetch.count == 0 || fetch.count > DIGESTS_PER_FRAME {
             return None;
         }
-        let artifact = self
-            .subscriptions
-            .lock()
-            .get(&fetch.subscription)?
-            .artifact
-            .clone()?;
+        let copy = self.subscriptions.lock().get(&fetch.subscription)?.copy.clone()?;
         let end = fetch.first.checked_add(fetch.count)?;
         let mut out = Vec::with_capacity(fetch.count as usize * 32);
         for block in fetch.first..end {
-            out.extend_from_slice(artifact.digest(block)?.as_bytes());
+            out.extend_from_slice(copy.digest(block)?.as_bytes());
         }
         debug_assert_eq!(
             parse_digests(&out).expect("whole digests").len(),
@@ -104,17 +99,17 @@ impl Peer {
     }
 
     /// Announces the copy's blocks and state until its handle is closed.
-    pub(super) async fn announce_artifact(
+    pub(super) async fn announce_copy(
         &self,
         subscription: u32,
-        artifact: &Arc<LocalCopy>,
+        copy: &Arc<LocalCopy>,
         seals: &Arc<Semaphore>,
     ) -> io::Result<()> {
-        let _recent = artifact.keep_recent(Reader::Peer);
-        let mut progress = artifact.progress();
+        let _recent = copy.keep_recent(Reader::Peer);
+        let mut progress = copy.progress();
         let mut announced = 0;
         let mut state = None;
-        while artifact.closed().is_none() {
+        while copy.closed().is_none() {
             progress.borrow_and_update();
             if state.is_none() {
                 self.status(subscription, pb::HoldingState::Partial, None).await?;
@@ -123,20 +118,20 @@ impl Peer {
             let fresh = if self.blocks_only {
                 Vec::new()
             } else {
-                artifact.added(announced)
+                copy.added(announced)
             };
             announced += fresh.len();
             for part in fresh.chunks(DIGESTS_PER_FRAME as usize) {
-                let runs = runs(artifact, part);
+                let runs = runs(copy, part);
                 if !runs.is_empty() {
                     self.send(Body::Have(pb::Have { subscription, runs })).await?;
                 }
             }
-            let root = if artifact.have_count() == artifact.blocks().len() {
-                let artifact = artifact.clone();
+            let root = if copy.have_count() == copy.blocks().len() {
+                let copy = copy.clone();
                 let permit = seals.clone().acquire_owned().await.map_err(io::Error::other)?;
                 let seal = tokio::task::spawn_blocking(move || {
-                    let seal = artifact.seal_if_whole();
+                    let seal = copy.seal_if_whole();
                     drop(permit);
                     seal
                 });
@@ -164,13 +159,13 @@ impl Peer {
 }
 
 /// Groups blocks into runs of consecutive numbers with their digests, skipping those no longer held.
-fn runs(artifact: &LocalCopy, blocks: &[u32]) -> Vec<pb::Run> {
+fn runs(copy: &LocalCopy, blocks: &[u32]) -> Vec<pb::Run> {
     let mut sorted = blocks.to_vec();
     sorted.sort_unstable();
     sorted.dedup();
     let mut runs: Vec<(u32, Vec<u8>)> = Vec::new();
     for block in sorted {
-        let Some(digest) = artifact.digest(block) else {
+        let Some(digest) = copy.digest(block) else {
             continue;
         };
         match runs.last_mut() {

@@ -71,21 +71,21 @@ fn respond(queued: &Queued, batch: &mut Batch) -> bool {
         request,
         block,
         expected,
-        ref artifact,
+        ref copy,
         ..
     } = queued;
-    let read = match holds(artifact, block, expected) {
-        true => artifact.read_block(block),
+    let read = match holds(copy, block, expected) {
+        true => copy.read_block(block),
         false => Err(io::ErrorKind::NotFound.into()),
     };
     match &read {
         Ok(bytes) => batch.push(Kind::Block, request, bytes),
         Err(error) => {
-            artifact.suspect(block);
+            copy.suspect(block);
             batch.push(
                 Kind::Control,
                 0,
-                &decline(request, unreadable(artifact, block, expected, error)),
+                &decline(request, unreadable(copy, block, expected, error)),
             );
         }
     }

@@ -64,15 +64,13 @@ impl Server {
     pub(super) fn encoding(
         &self,
         served: &mut Served,
-        artifact: &LocalCopy,
+        copy: &LocalCopy,
         request: &pb::Request,
     ) -> Option<Encoding> {
-        if self.coding.mode == Compression::Off || !has_tensors(artifact, request.block) {
+        if self.coding.mode == Compression::Off || !has_tensors(copy, request.block) {
             return None;
         }
-        let encoder = served
-            .encoder
-            .get_or_insert_with(|| self.coding.encoder(artifact));
+        let encoder = served.encoder.get_or_insert_with(|| self.coding.encoder(copy));
         let is_wanted = match request.encoding() {
             pb::Encoding::Raw => false,
             pb::Encoding::Accepted => self.coding.mode == Compression::On || self.rate.is_limited(),
@@ -119,12 +117,12 @@ impl Server {
         memory: OwnedSemaphorePermit,
         thread: Option<OwnedSemaphorePermit>,
     ) -> Work {
-        let (encoders, artifact) = (self.coding.encoders.clone(), next.artifact.clone());
+        let (encoders, copy) = (self.coding.encoders.clone(), next.copy.clone());
         let (encoder, base) = (encoding.encoder.clone(), encoding.base.clone());
         let (request, block) = (next.request, next.block);
         spawn_blocking(move || {
             let _thread = thread;
-            let encode = |out: &mut _| encoder.encode(&encoders, &artifact, block, base.as_deref(), out);
+            let encode = |out: &mut _| encoder.encode(&encoders, &copy, block, base.as_deref(), out);
             (Batch::of_block(request, encode), memory)
         })
     }
@@ -160,7 +158,7 @@ impl Server {
     pub(super) async fn encode(&self, next: &mut Queued) -> Result<Encoded, Fallback> {
         let expected = next
             .expected
-            .filter(|_| holds(&next.artifact, next.block, next.expected));
+            .filter(|_| holds(&next.copy, next.block, next.expected));
         let (mut encoding, expected) = next.encoding.take().zip(expected).ok_or(Fallback::Raw)?;
         let (work, request) = (encoding.work.take(), next.request);
         let Encoding { encoder, base, .. } = &encoding;

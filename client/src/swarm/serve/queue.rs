@@ -24,21 +24,19 @@ const MAX_QUEUED_REQUESTS: usize = 8192;
 impl Server {
     /// Queues a request, or returns the reason to decline it.
     pub(super) fn admit(&self, peer: &Peer, request: &pb::Request) -> Result<(), pb::DeclineReason> {
-        let (artifact, log, is_separate, encoding) = {
+        let (copy, log, is_separate, encoding) = {
             let mut subscriptions = peer.subscriptions.lock();
             let served = subscriptions
                 .get_mut(&request.subscription)
                 .ok_or(pb::DeclineReason::NotHeld)?;
-            let artifact = served.artifact.clone().ok_or(pb::DeclineReason::NotHeld)?;
-            let encoding = self
-                .encoding(served, &artifact, request)
-                .filter(|_| !peer.by_rdma);
+            let copy = served.copy.clone().ok_or(pb::DeclineReason::NotHeld)?;
+            let encoding = self.encoding(served, &copy, request).filter(|_| !peer.by_rdma);
             let separate = served.separate_log(encoding.as_ref());
             // Nothing removes a peer from the separate log on disconnect, but its reservations there still expire.
             separate.iter().for_each(|log| log.lock().connect(peer.id));
             let is_separate = separate.is_some();
             (
-                artifact,
+                copy,
                 separate.unwrap_or(served.log.clone()),
                 is_separate,
                 encoding,
@@ -50,7 +48,7 @@ impl Server {
                 Some(Digest::try_from(request.expected.as_ref()).map_err(|_| pb::DeclineReason::NotHeld)?)
             }
         };
-        if !holds(&artifact, request.block, expected) {
+        if !holds(&copy, request.block, expected) {
             return Err(pb::DeclineReason::NotHeld);
         }
         let mut queue = peer.queue.lock();
@@ -67,7 +65,7 @@ impl Server {
             subscription,
             block,
             expected,
-            artifact,
+            copy,
             reservation,
             encoding,
         });
@@ -130,20 +128,20 @@ pub(super) struct Queued {
     pub(super) subscription: u32,
     pub(super) block: u32,
     pub(super) expected: Option<Digest>,
-    pub(super) artifact: Arc<LocalCopy>,
+    pub(super) copy: Arc<LocalCopy>,
     pub(super) reservation: Reservation,
     pub(super) encoding: Option<Encoding>,
 }
 
 impl Queued {
     pub(super) fn len(&self) -> u32 {
-        self.artifact.blocks().locate(self.block).map_or(0, |r| r.len)
+        self.copy.blocks().locate(self.block).map_or(0, |r| r.len)
     }
 }
 
 /// A block being sent. Holds the upload slot until the sending thread is done with it.
 pub(super) struct Upload {
-    pub(super) artifact: Arc<LocalCopy>,
+    pub(super) copy: Arc<LocalCopy>,
     pub(super) block: u32,
     pub(super) expected: Option<Digest>,
     /// The next blocks in its connection's queue, which the disk reads while this one is sent.
@@ -170,18 +168,18 @@ impl Active {
 
 impl BlockSource for Upload {
     fn open(&self) -> io::Result<(Arc<File>, u64, u32)> {
-        if !holds(&self.artifact, self.block, self.expected) {
+        if !holds(&self.copy, self.block, self.expected) {
             return Err(io::ErrorKind::NotFound.into());
         }
         self.upcoming
             .iter()
-            .for_each(|(artifact, block)| artifact.read_ahead(*block));
-        self.artifact.block_file(self.block)
+            .for_each(|(copy, block)| copy.read_ahead(*block));
+        self.copy.block_file(self.block)
     }
 
     fn in_memory(&self) -> Option<Bytes> {
-        let bytes = self.artifact.recent(self.block, Reader::Peer);
-        bytes.filter(|_| holds(&self.artifact, self.block, self.expected))
+        let bytes = self.copy.recent(self.block, Reader::Peer);
+        bytes.filter(|_| holds(&self.copy, self.block, self.expected))
     }
 }
 
@@ -193,22 +191,21 @@ impl Drop for Active {
 
 /// Whether the block is held and still has the digest announced to the peer. Data from a source may fail its checksum
 /// and be downloaded again while requests are queued.
-pub(super) fn holds(artifact: &LocalCopy, block: u32, expected: Option<Digest>) -> bool {
-    artifact
-        .digest(block)
+pub(super) fn holds(copy: &LocalCopy, block: u32, expected: Option<Digest>) -> bool {
+    copy.digest(block)
         .is_some_and(|own| expected.is_none_or(|expected| expected == own))
 }
 
 /// The reason to give for a block that could not be read.
 pub(super) fn unreadable(
-    artifact: &LocalCopy,
+    copy: &LocalCopy,
     block: u32,
     expected: Option<Digest>,
     error: &io::Error,
 ) -> pb::DeclineReason {
-    match holds(artifact, block, expected) {
+    match holds(copy, block, expected) {
         true => {
-            tracing::warn!(model = %artifact.model(), block, %error, "a verified block cannot be read");
+            tracing::warn!(model = %copy.model(), block, %error, "a verified block cannot be read");
             pb::DeclineReason::Unreadable
         }
         false => pb::DeclineReason::NotHeld,

@@ -152,7 +152,7 @@ async fn nothing_is_written_after_a_fetch_has_returned() {
         config.unjournaled_limit_bytes = 2 * u64::from(BLOCK);
     })
     .await;
-    let journal = HeldJournal::of(&b.artifact);
+    let journal = HeldJournal::of(&b.copy);
     let (_p, peers) = watch::channel(vec![a.peer(true)]);
     let (_s, seal_rx) = sealed(Some(seal));
     let (task, cancel) = b.fetch(&peers, &seal_rx);
@@ -167,10 +167,10 @@ async fn nothing_is_written_after_a_fetch_has_returned() {
     assert!(!task.is_finished(), "it has returned while a write is under way");
     journal.release();
     assert!(finish(task).await.unwrap_err().is_canceled());
-    let held = b.artifact.have_count();
+    let held = b.copy.have_count();
     assert_eq!(b.store.waiting_writers(), 0);
-    b.artifact.flush().unwrap();
-    assert_eq!(b.artifact.have_count(), held);
+    b.copy.flush().unwrap();
+    assert_eq!(b.copy.have_count(), held);
 }
 
 /// The fetch is canceled while a write waits for the journal, and the write stays blocked beyond the drain timeout.
@@ -190,15 +190,15 @@ async fn write_that_outlasts_the_drain_timeout_is_not_recorded() {
         config.unjournaled_limit_bytes = u64::from(BLOCK);
     })
     .await;
-    let journal = HeldJournal::of(&b.artifact);
+    let journal = HeldJournal::of(&b.copy);
     let (_p, peers) = watch::channel(vec![a.peer(true)]);
     let (_s, seal_rx) = sealed(Some(seal));
     let (task, cancel) = b.fetch(&peers, &seal_rx);
     writers_wait(&b.store, true).await;
     cancel.cancel();
     assert!(finish(task).await.unwrap_err().is_canceled());
-    assert!(b.artifact.closed().is_some(), "nothing counts any more");
-    let counted = b.artifact.have_count();
+    assert!(b.copy.closed().is_some(), "nothing counts any more");
+    let counted = b.copy.have_count();
     journal.release();
     // A retry gets a new handle, once all writes through the old one have ended.
     let new = NewCopy {
@@ -212,9 +212,9 @@ async fn write_that_outlasts_the_drain_timeout_is_not_recorded() {
     let again = tokio::task::spawn_blocking(move || store.begin(new).unwrap())
         .await
         .unwrap();
-    assert!(!Arc::ptr_eq(&again, &b.artifact) && again.closed().is_none());
-    assert_eq!(b.artifact.have_count(), counted);
-    let b = Node { artifact: again, ..b };
+    assert!(!Arc::ptr_eq(&again, &b.copy) && again.closed().is_none());
+    assert_eq!(b.copy.have_count(), counted);
+    let b = Node { copy: again, ..b };
     finish(b.fetch(&peers, &seal_rx).0).await.unwrap();
     b.assert_equals(&bytes);
 }
@@ -243,7 +243,7 @@ async fn stalled_disk_stops_block_requests_but_does_not_block_the_shared_connect
 
     let mut other = Manifest::clone(&small);
     other.model.revision = "r2".into();
-    let [from, to] = [&a, &b].map(|node| node.store.begin(new_artifact(&Arc::new(other.clone()))).unwrap());
+    let [from, to] = [&a, &b].map(|node| node.store.begin(new_copy(&Arc::new(other.clone()))).unwrap());
     from.write_own_block(0, &small_bytes[0]).unwrap();
     let (counters, cancel) = (Arc::<TransferCounters>::default(), CancellationToken::new());
     let fetch = b.swarm.replicate(
@@ -259,7 +259,7 @@ async fn stalled_disk_stops_block_requests_but_does_not_block_the_shared_connect
         cancel.cancel();
     });
     assert!(ended.unwrap_err().is_canceled());
-    assert!(b.counters.load().0 < large.total_size_bytes && b.artifact.have_count() == 0);
+    assert!(b.counters.load().0 < large.total_size_bytes && b.copy.have_count() == 0);
     drop(disk);
     finish(task).await.unwrap();
     b.assert_equals(&bytes);

@@ -78,11 +78,11 @@ fn weights(revision: u8) -> (Arc<Manifest>, Vec<Vec<u8>>, Seal) {
 }
 
 fn publish(store: &Store, (m, bytes, seal): &(Arc<Manifest>, Vec<Vec<u8>>, Seal)) {
-    let artifact = store.begin(new_artifact(m)).unwrap();
+    let copy = store.begin(new_copy(m)).unwrap();
     for (block, part) in (0..).zip(bytes[0].chunks(BLOCK as usize)) {
-        artifact.write_own_block(block, part).unwrap();
+        copy.write_own_block(block, part).unwrap();
     }
-    artifact.publish(seal).unwrap();
+    copy.publish(seal).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -112,7 +112,7 @@ async fn lanes_use_the_agreed_base_and_the_cache_is_freed_after_the_transfer() {
     let (_p, peers) = watch::channel(vec![address]);
     let (_s, seal) = sealed(Some(seal));
     let fetch = b.swarm.replicate(
-        b.artifact.clone(),
+        b.copy.clone(),
         peers,
         seal,
         (b.counters.clone(), savings.clone()),

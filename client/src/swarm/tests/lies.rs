@@ -27,7 +27,7 @@ async fn with_a_corrupt_peer(
     let (task, _) = b.fetch(&peers, &seal_rx);
     // Only the corrupt peer is listed at first, so that it is certain to be asked.
     let seen = async {
-        while b.bad.lock().is_empty() && b.artifact.have_count() == 0 {
+        while b.bad.lock().is_empty() && b.copy.have_count() == 0 {
             tokio::task::yield_now().await;
         }
     };
@@ -56,7 +56,7 @@ async fn corrupt_peer_is_reported_and_disconnected() {
     let (fetched, refetched) = b.counters.load();
     assert_eq!(refetched, u64::from(BLOCK), "what was damaged came again");
     assert_eq!(
-        fetched - b.artifact.blocks().total_bytes(),
+        fetched - b.copy.blocks().total_bytes(),
         u64::from(BLOCK),
         "bytes in vain"
     );
@@ -71,14 +71,14 @@ async fn corrupt_blocks_are_stored_if_verification_is_disabled() {
         "nobody noticed"
     );
     let damaged = b.all().any(|block| {
-        let r = b.artifact.blocks().locate(block).unwrap();
+        let r = b.copy.blocks().locate(block).unwrap();
         let want = &bytes[0][r.offset as usize..r.offset as usize + r.len as usize];
-        b.artifact.read_block(block).is_ok_and(|got| got != want)
+        b.copy.read_block(block).is_ok_and(|got| got != want)
     });
     assert!(damaged, "wrong bytes are held");
     assert_ne!(
-        b.artifact.seal_if_whole(),
-        Some(seal_of(b.artifact.manifest(), &bytes)),
+        b.copy.seal_if_whole(),
+        Some(seal_of(b.copy.manifest(), &bytes)),
         "the seal would not hold"
     );
 }
@@ -101,11 +101,11 @@ async fn blocks_with_wrong_announced_digests_are_replaced_once_the_seal_arrives(
     b.wait_for("the lies", |x| x.have_count() == 4).await;
     peers_tx.send_replace(vec![liar.peer(false), good.peer(false)]);
     b.wait_for("everything", |x| x.have_count() == 12).await;
-    assert!(b.artifact.seal_if_whole() != Some(seal));
+    assert!(b.copy.seal_if_whole() != Some(seal));
     seal_tx.send_replace(Some(seal));
     finish(task).await.unwrap();
     b.assert_equals(&bytes);
-    assert_eq!(b.artifact.seal_if_whole(), Some(seal));
+    assert_eq!(b.copy.seal_if_whole(), Some(seal));
     assert_eq!(
         b.counters.load(),
         (16 * u64::from(BLOCK), 4 * u64::from(BLOCK)),
@@ -132,7 +132,7 @@ async fn digests_from_the_seed_override_wrong_ones_from_another_peer() {
     peers_tx.send_replace(vec![seed.peer(true), liar.peer(false)]);
     b.wait_for("everything", |x| x.have_count() == 6).await;
     b.assert_equals(&bytes);
-    assert_eq!(b.artifact.seal_if_whole(), Some(seal));
+    assert_eq!(b.copy.seal_if_whole(), Some(seal));
     cancel.cancel();
     assert!(finish(task).await.unwrap_err().is_canceled());
 }
@@ -166,9 +166,7 @@ async fn request_with_an_outdated_digest_is_declined() {
     a.fill(&bytes, a.all());
     let link = b.swarm.inner.links.get(&a.peer(true)).await.unwrap();
     let (events, mut heard) = tokio::sync::mpsc::channel(8);
-    let subscription = link
-        .subscribe(&b.artifact, &[], 1, events, Arc::default())
-        .unwrap();
+    let subscription = link.subscribe(&b.copy, &[], 1, events, Arc::default()).unwrap();
     let budget = Arc::new(Semaphore::new(2));
     let mut ask = async |expected: &Digest| {
         // The server declines requests until it has set up the subscription, so the first call is retried below.
@@ -191,7 +189,7 @@ async fn request_with_an_outdated_digest_is_declined() {
             }
         }
     };
-    let now = a.artifact.digest(1).unwrap();
+    let now = a.copy.digest(1).unwrap();
     while ask(&now).await.is_err() {
         tokio::task::yield_now().await;
     }

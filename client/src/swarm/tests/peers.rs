@@ -115,16 +115,16 @@ async fn the_only_holder_is_asked_again_for_a_block_that_it_could_not_read() {
     let (a, b) = (Node::start("a", &m).await, Node::start("b", &m).await);
     a.fill(&bytes, a.all());
     // Flush before moving the file away, because a flush that cannot find the file would close the copy.
-    a.artifact.flush().unwrap();
-    let (_seal, seal) = sealed(a.artifact.seal_if_whole());
+    a.copy.flush().unwrap();
+    let (_seal, seal) = sealed(a.copy.seal_if_whole());
     let (path, away) = (a.staging_file("config.json"), a.dir.path().join("away"));
     std::fs::rename(&path, &away).unwrap();
-    a.artifact.plumbing.descriptors.close_artifact(a.artifact.id);
+    a.copy.plumbing.descriptors.close_copy(a.copy.id);
 
     let (_list, peers) = watch::channel(vec![a.peer(true)]);
     let (fetch, _) = b.fetch(&peers, &seal);
     tokio::time::timeout(PATIENCE, a.store.suspected()).await.unwrap();
-    assert!(!b.artifact.has(0));
+    assert!(!b.copy.has(0));
     std::fs::rename(&away, &path).unwrap();
     finish(fetch).await.unwrap();
     b.assert_equals(&bytes);
@@ -258,10 +258,9 @@ async fn abandoned_link_releases_its_budget_notifies_subscribers_and_is_not_reus
     let link = b.swarm.inner.links.get(&silent).await.unwrap();
     let (events, mut heard) = tokio::sync::mpsc::channel(8);
     let subscription = link
-        .subscribe(&b.artifact, &[], 1, events.clone(), Arc::default())
+        .subscribe(&b.copy, &[], 1, events.clone(), Arc::default())
         .unwrap();
-    link.subscribe(&b.artifact, &[], 2, events, Arc::default())
-        .unwrap();
+    link.subscribe(&b.copy, &[], 2, events, Arc::default()).unwrap();
     let budget = Arc::new(Semaphore::new(1));
     let permit = budget.clone().try_acquire_owned().unwrap();
     let any = Algorithm::Blake3.digest(b"");
@@ -342,9 +341,9 @@ async fn the_last_block_of_a_closed_connection_is_kept() {
     let (listener, address, hello) = b.impostor("a", true).await;
     let (peers_tx, peers) = watch::channel(vec![address.clone()]);
     let (_seal_tx, seal) = sealed(None);
-    let (artifact, counters, cancel) = (b.artifact.clone(), b.counters.clone(), CancellationToken::new());
+    let (copy, counters, cancel) = (b.copy.clone(), b.counters.clone(), CancellationToken::new());
     let fetch = b.swarm.replicate(
-        artifact,
+        copy,
         peers,
         seal,
         (counters, Arc::default()),

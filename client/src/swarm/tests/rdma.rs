@@ -149,5 +149,5 @@ async fn a_peer_whose_bytes_are_wrong_over_tcp_too_is_blamed() {
         b.swarm.received().tcp_bytes.load(Ordering::Relaxed),
         u64::from(BLOCK)
     );
-    assert_eq!(b.artifact.have_count(), 0);
+    assert_eq!(b.copy.have_count(), 0);
 }

@@ -11,7 +11,7 @@ async fn model_is_transferred_once_between_two_nodes_and_served_after_publishing
     let (_seal, seal_rx) = watch::channel(Some(seal));
     finish(b.fetch(&peers, &seal_rx).0).await.unwrap();
     b.assert_equals(&bytes);
-    assert_eq!(b.artifact.seal_if_whole(), Some(seal));
+    assert_eq!(b.copy.seal_if_whole(), Some(seal));
     assert_eq!(b.counters.load(), (m.total_size_bytes, 0), "each byte came once");
     // The sender counts a block when its send completes, which may be after the block has arrived.
     let uploaded = || a.swarm.stats().uploaded_bytes.load(Ordering::Relaxed);
@@ -27,8 +27,8 @@ async fn model_is_transferred_once_between_two_nodes_and_served_after_publishing
     finish(b.fetch(&peers, &seal_rx).0).await.unwrap();
     assert_eq!(b.counters.load().0, m.total_size_bytes);
     // The copy is still served after it has been published.
-    let (artifact, to_publish) = (b.artifact.clone(), seal);
-    tokio::task::spawn_blocking(move || artifact.publish(&to_publish).unwrap())
+    let (copy, to_publish) = (b.copy.clone(), seal);
+    tokio::task::spawn_blocking(move || copy.publish(&to_publish).unwrap())
         .await
         .unwrap();
     let c = Node::start("c", &m).await;
@@ -54,14 +54,14 @@ async fn blocks_are_relayed_to_a_node_that_is_not_connected_to_the_seed() {
     // One block at the seed reaches the end of the chain while the seed has nothing else.
     a.fill(&bytes, [5]);
     c.wait_for("the first block", |x| x.has(5)).await;
-    assert_eq!(c.artifact.have_count(), 1);
+    assert_eq!(c.copy.have_count(), 1);
     a.fill(&bytes, a.all());
     finish(at_b).await.unwrap();
     finish(at_c).await.unwrap();
     c.assert_equals(&bytes);
     let (out, blocks) = (
         a.swarm.stats().uploaded_blocks.load(Ordering::Relaxed),
-        u64::from(a.artifact.blocks().len()),
+        u64::from(a.copy.blocks().len()),
     );
     assert!(out < 2 * blocks, "one copy, not two: {out} of {blocks}");
 }
@@ -80,7 +80,7 @@ async fn replication_runs_during_the_download_and_finishes_only_with_the_seal() 
         if block % 8 == 0 {
             b.wait_for("an early block", |x| x.has(block)).await;
             c.wait_for("an early block", |x| x.has(block)).await;
-            assert!(a.artifact.have_count() < 40 && !at_b.is_finished());
+            assert!(a.copy.have_count() < 40 && !at_b.is_finished());
         }
     }
     b.wait_for("everything", |x| x.have_count() == 40).await;
@@ -152,7 +152,7 @@ async fn fetch_succeeds_if_it_starts_before_the_peer_has_the_model() {
     };
     tokio::time::timeout(PATIENCE, connected).await.unwrap();
     let (store, manifest) = (a.store.clone(), m.clone());
-    let artifact = tokio::task::spawn_blocking(move || {
+    let copy = tokio::task::spawn_blocking(move || {
         let model = manifest.model.clone();
         store.begin(NewCopy {
             model,
@@ -162,8 +162,8 @@ async fn fetch_succeeds_if_it_starts_before_the_peer_has_the_model() {
             algorithm: Algorithm::Blake3,
         })
     });
-    let artifact = artifact.await.unwrap().unwrap();
-    let a = Node { artifact, ..a };
+    let copy = copy.await.unwrap().unwrap();
+    let a = Node { copy, ..a };
     a.fill(&bytes, a.all());
     finish(task).await.unwrap();
     b.assert_equals(&bytes);
@@ -190,9 +190,9 @@ async fn short_blocks_arrive_once_and_an_unreadable_one_delays_no_other() {
     let bytes = model_bytes(&m, 1);
     let (a, b) = (Node::start("a", &m).await, Node::start("b", &m).await);
     a.fill(&bytes, a.all());
-    a.artifact.file(7).unwrap().set_len(0).unwrap();
+    a.copy.file(7).unwrap().set_len(0).unwrap();
     let (list, peers) = watch::channel(vec![a.peer(true)]);
-    let (_seal, seal) = sealed(a.artifact.seal_if_whole());
+    let (_seal, seal) = sealed(a.copy.seal_if_whole());
     let (fetch, _) = b.fetch(&peers, &seal);
     b.wait_for("the readable blocks", |x| x.have_count() == 399).await;
     let c = Node::start("c", &m).await;
@@ -210,20 +210,17 @@ async fn a_fetch_during_a_rehash_requests_only_missing_and_damaged_blocks() {
     let (a, mut b) = (Node::start("a", &m).await, Node::start("b", &m).await);
     a.fill(&bytes, a.all());
     b.fill(&bytes, 0..3);
-    b.artifact.flush().unwrap();
-    std::os::unix::fs::FileExt::write_all_at(&*b.artifact.file(0).unwrap(), b"damage", 0).unwrap();
-    b.artifact.close("restart");
-    b.artifact = b
-        .store
-        .begin_staging(new_artifact(&m), &Default::default())
-        .unwrap();
+    b.copy.flush().unwrap();
+    std::os::unix::fs::FileExt::write_all_at(&*b.copy.file(0).unwrap(), b"damage", 0).unwrap();
+    b.copy.close("restart");
+    b.copy = b.store.begin_staging(new_copy(&m), &Default::default()).unwrap();
 
     let (_peers, peers) = watch::channel(vec![a.peer(true)]);
-    let (_seal, seal) = sealed(a.artifact.seal_if_whole());
+    let (_seal, seal) = sealed(a.copy.seal_if_whole());
     let (fetch, _) = b.fetch(&peers, &seal);
     b.wait_for("the missing blocks", |x| (3..6).all(|block| x.has(block)))
         .await;
-    b.artifact.rescan(&|| false);
+    b.copy.rescan(&|| false);
     finish(fetch).await.unwrap();
     b.assert_equals(&bytes);
     assert_eq!(b.counters.load().0, 4 * u64::from(BLOCK));
@@ -239,7 +236,7 @@ async fn a_block_that_a_check_discards_during_the_fetch_is_fetched_again() {
     let (_seal, seal) = sealed(Some(seal));
     let (fetch, _) = b.fetch(&peers, &seal);
     b.wait_for("the second block", |x| x.has(1)).await;
-    b.artifact.forget(&[0]).unwrap();
+    b.copy.forget(&[0]).unwrap();
     a.fill(&bytes, 2..4);
     finish(fetch).await.unwrap();
     b.assert_equals(&bytes);
