@@ -89,6 +89,6 @@ fn describe(meta: &SnapshotMeta, state: &State, consensus: &Handle) -> BackupInf
         jobs: state.jobs().count() as u64,
         live_jobs: state.live_job_count() as u64,
         nodes: state.nodes().count() as u64,
-        models: state.artifacts().count() as u64,
+        models: state.model_versions().count() as u64,
     }
 }

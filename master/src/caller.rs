@@ -160,7 +160,7 @@ impl Access {
             |(model, _): (&ModelRef, _)| model.model_id.eq_ignore_ascii_case(name) && !self.sees(model);
         match state.pin(name) {
             Some(_) if self.sees_pin(state, name) => self.check_pin_team(state, name),
-            None if self.scope().is_none() || !state.artifacts().any(is_shadowed) => Ok(()),
+            None if self.scope().is_none() || !state.model_versions().any(is_shadowed) => Ok(()),
             _ => {
                 Err(self
                     .denied("cannot use this pin name: it is in use outside its scope. Choose another name"))

@@ -29,7 +29,7 @@ pub(super) fn judge(
         return Some(format!("job {id} is completed, but the copy on {node} is lost"));
     }
     let mut downloads = after
-        .artifact(&job.model)?
+        .model_version(&job.model)?
         .placements
         .values()
         .filter_map(|it| it.sources);
@@ -46,7 +46,7 @@ pub(super) fn judge(
         return None;
     };
     let read = before
-        .artifact(&job.model)?
+        .model_version(&job.model)?
         .placements
         .get(&report.node)?
         .sources?;

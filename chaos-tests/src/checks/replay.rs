@@ -147,17 +147,17 @@ impl Replay {
         running: &mut BTreeSet<(ModelRef, NodeId, u64)>,
     ) {
         let downloading = state
-            .artifacts()
-            .filter(|(_, artifact)| artifact.acquiring.is_some());
-        let now = BTreeSet::from_iter(downloading.flat_map(|(model, artifact)| {
+            .model_versions()
+            .filter(|(_, version)| version.acquiring.is_some());
+        let now = BTreeSet::from_iter(downloading.flat_map(|(model, version)| {
             let download = |node: &NodeId| {
                 (
                     model.clone(),
                     node.clone(),
-                    artifact.placements[node].fence.attempt,
+                    version.placements[node].fence.attempt,
                 )
             };
-            artifact.downloaders().map(download)
+            version.downloaders().map(download)
         }));
         for (model, node, _) in running.difference(&now) {
             let mut attempts = self.downloads.get_mut(&model.model_id).into_iter().flatten();
@@ -248,8 +248,8 @@ impl Replay {
     }
 
     fn look_at(&mut self, before: &State, after: &State, index: u64, deleted: Option<&ModelRef>) {
-        for (model, artifact) in before.artifacts() {
-            if artifact.seal.is_some() && after.artifact(model).is_none() && deleted != Some(model) {
+        for (model, version) in before.model_versions() {
+            if version.seal.is_some() && after.model_version(model).is_none() && deleted != Some(model) {
                 self.state_faults
                     .push(format!("index {index}: {model} disappeared without a deletion"));
             }
@@ -320,18 +320,16 @@ fn report_of(mutation: &Mutation) -> Option<&ReportId> {
 
 /// Whether the report's generation, incarnation or fencing token differs from the records in `before`.
 fn is_stale(report: &ReportId, before: &State) -> bool {
-    let artifact = before.artifact(&report.model);
+    let version = before.model_version(&report.model);
     let node = before.node(&report.node);
-    let (Some(artifact), Some(node)) = (artifact, node) else {
+    let (Some(version), Some(node)) = (version, node) else {
         return true;
     };
-    let fence = artifact
+    let fence = version
         .placements
         .get(&report.node)
         .map_or_else(Default::default, |p| p.fence);
-    artifact.generation != report.generation
-        || node.incarnation != report.incarnation
-        || fence != report.fence
+    version.generation != report.generation || node.incarnation != report.incarnation || fence != report.fence
 }
 
 /// Describes the violation if a stale report changed the state.
@@ -342,7 +340,7 @@ pub(super) fn judge_report(index: u64, report: &ReportId, before: &State, after:
 
 fn overlap(index: u64, model: &ModelRef, state: &State) -> Option<String> {
     let running: Vec<_> = state
-        .artifact(model)?
+        .model_version(model)?
         .placements
         .iter()
         .filter(|(_, p)| p.kind == TaskKind::Acquire && p.state == PlacementState::Acquiring && !p.whole)

@@ -287,8 +287,8 @@ impl Log {
     /// Authorizes a download by the job's seed, and returns the id for that attempt's reports.
     pub fn acquire(&mut self, job: &str) -> ReportId {
         let seed = self.state.job(&JobId(job.into())).unwrap().seed.clone();
-        let artifact = self.state.artifact(&model(job)).unwrap();
-        let (generation, attempt) = (artifact.generation, artifact.attempts + 1);
+        let version = self.state.model_version(&model(job)).unwrap();
+        let (generation, attempt) = (version.generation, version.attempts + 1);
         let incarnation = self.state.node(&seed).unwrap().incarnation;
         let reply = self.apply(Mutation::AuthoriseAcquire {
             model: model(job),

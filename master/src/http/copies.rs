@@ -48,8 +48,8 @@ async fn copies(
     let model = params.model()?;
     let _permit = ctx.slots.inspections.acquire().await;
     let state = ctx.consensus.state();
-    let artifact = state.artifact(&model).filter(|_| access.sees(&model));
-    let artifact = artifact.ok_or_else(|| model_not_found(&access, &model))?;
+    let version = state.model_version(&model).filter(|_| access.sees(&model));
+    let version = version.ok_or_else(|| model_not_found(&access, &model))?;
     let (sessions, model) = (&ctx.sessions, &model);
     let ask = |node: NodeId| async move {
         let info = timeout(NODE_TIMEOUT, sessions.inspect(&node, model, false))
@@ -58,7 +58,7 @@ async fn copies(
             .ok()?;
         Some(((node, info.holds().collect()), (info.signer, info.summary)))
     };
-    let local = join_all(artifact.placements.keys().cloned().map(ask)).await;
+    let local = join_all(version.placements.keys().cloned().map(ask)).await;
     // Each inspection has also refreshed the usage that its node reports.
     let reported = |model: &ModelRef, node: &NodeId| sessions.facts().usage(model, node);
     let retention = Retention::new(&state, &access, &reported, ctx.now_ms());

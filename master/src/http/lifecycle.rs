@@ -74,8 +74,8 @@ async fn verification(
     warnings: Vec<Warning>,
 ) -> Result<(Request, Resolved), ApiError> {
     let state = ctx.consensus.state();
-    let artifact = state
-        .artifact(&model)
+    let model_version = state
+        .model_version(&model)
         .filter(|_| access.acts_on(&model))
         .ok_or_else(|| model_not_found(access, &model))?;
     let has_copy =
@@ -90,7 +90,7 @@ async fn verification(
     if nodes.is_empty() {
         let is_live = |node: &NodeId| state.node(node).is_some_and(|n| n.status != NodeStatus::Down);
         nodes.extend(
-            artifact
+            model_version
                 .placements
                 .keys()
                 .filter(|node| has_copy(node) && is_live(node))
@@ -154,7 +154,7 @@ fn retry_request(state: &Replicated, access: &Access, old: &JobId) -> Result<(Re
         return refuse("only failed and canceled jobs can be retried");
     } else if !state.is_sealed(&job.model) && state.is_pushed(&job.model) {
         return refuse("its files have to be uploaded. Run `mooncakectl push` again");
-    } else if state.artifact(&job.model).map(|known| known.generation) != Some(job.generation) {
+    } else if state.model_version(&job.model).map(|known| known.generation) != Some(job.generation) {
         return refuse("its model was deleted, replaced or has expired. Create a new job");
     } else if state.blob(&job.sources).is_none() {
         return refuse("its source URLs are no longer stored. Create a new job");
@@ -221,19 +221,19 @@ async fn delete(
         }
     };
     let state = ctx.consensus.state();
-    let artifact = state
-        .artifact(&model)
+    let version = state
+        .model_version(&model)
         .filter(|_| access.acts_on(&model))
         .ok_or_else(|| model_not_found(&access, &model))?;
     if !access.may_delete(&state, &model) {
         return Err(access.shared_denied(&model.model_id, "Ask an admin to delete it"));
     }
-    let generation = generation.unwrap_or(artifact.generation);
+    let generation = generation.unwrap_or(version.generation);
     let deletion = state
         .plan_deletion(&model, generation, &scope)
         .map_err(ApiError::refused)?;
     let has_nothing = |node: &&NodeId| {
-        !artifact.placements.contains_key(node)
+        !version.placements.contains_key(node)
             && !state.is_deleting(&model, node)
             && ctx.sessions.facts().staged_path(&model, node).is_none()
     };
@@ -266,7 +266,7 @@ async fn delete(
         kept_by,
         model_ref: model,
         generation,
-        total_size_bytes: artifact.total_size_bytes,
+        total_size_bytes: version.total_size_bytes,
         nodes: with_copy,
         name_freed: deletion.frees_name,
         dry_run,

@@ -44,8 +44,8 @@ async fn manifest(
     params: Params,
 ) -> Result<Response, ApiError> {
     let (model, limit, state) = (params.model()?, params.limit()?, ctx.consensus.state());
-    let artifact = state.artifact(&model).filter(|_| access.sees(&model));
-    let stored = artifact.and_then(|it| Some((it.manifest, state.blob(&it.manifest)?.clone())));
+    let version = state.model_version(&model).filter(|_| access.sees(&model));
+    let stored = version.and_then(|it| Some((it.manifest, state.blob(&it.manifest)?.clone())));
     let (digest, encoded) = stored.ok_or_else(|| model_not_found(&access, &model))?;
     let start = match params.get("page_token") {
         None => Position::default(),

@@ -114,7 +114,10 @@ async fn overview(
                 )
             });
         let matches = |model: &ModelRef| access.sees(model) && has_words(&state, &access, model, &search);
-        let mut matching: Vec<_> = state.artifacts().filter(|(model, _)| matches(model)).collect();
+        let mut matching: Vec<_> = state
+            .model_versions()
+            .filter(|(model, _)| matches(model))
+            .collect();
         let pins = state
             .pins()
             .filter(|(name, _)| pins_first && access.sees_pin(&state, name));
@@ -131,11 +134,11 @@ async fn overview(
         let retention = Retention::new(&state, &access, &reported, ctx.now_ms());
         let overview = Overview {
             models: page
-                .map(|(model, artifact)| {
+                .map(|(model, model_version)| {
                     grid_row(
                         &state,
                         model,
-                        artifact,
+                        model_version,
                         &transfers,
                         retention.standing(model).view(),
                     )
@@ -233,7 +236,7 @@ fn activity(state: &Replicated, node: NodeEntry, transfers: &Transfers) -> NodeA
         .models_on(&node.node_id)
         .filter(|model| state.is_staged(model, &node.node_id));
     let staged_bytes = staged
-        .filter_map(|model| Some(state.artifact(model)?.total_size_bytes))
+        .filter_map(|model| Some(state.model_version(model)?.total_size_bytes))
         .fold(0, u64::saturating_add);
     NodeActivity {
         node,
@@ -245,7 +248,7 @@ fn activity(state: &Replicated, node: NodeEntry, transfers: &Transfers) -> NodeA
 fn grid_row(
     state: &Replicated,
     model: &ModelRef,
-    artifact: &ModelVersion,
+    version: &ModelVersion,
     transfers: &Transfers,
     usage: VersionUsage,
 ) -> GridRow {
@@ -253,13 +256,13 @@ fn grid_row(
     let waiting: HashSet<_> = job_nodes(state, model, PlacementState::Planned).collect();
     let states = state.nodes().map(|(id, node)| {
         if let Some(progress) = running.and_then(|nodes| nodes.get(id)) {
-            let tenths = progress.verified_bytes.saturating_mul(10) / artifact.total_size_bytes.max(1);
+            let tenths = progress.verified_bytes.saturating_mul(10) / version.total_size_bytes.max(1);
             char::from(b'0' + tenths.min(9) as u8)
         } else if state.is_staged(model, id) {
             if node.status == NodeStatus::Down { 'u' } else { 's' }
         } else if waiting.contains(id) {
             'p'
-        } else if artifact
+        } else if version
             .placements
             .get(id)
             .is_some_and(|p| p.state == PlacementState::Failed)
@@ -271,8 +274,8 @@ fn grid_row(
     });
     GridRow {
         model_ref: model.clone(),
-        generation: artifact.generation,
-        total_size_bytes: artifact.total_size_bytes,
+        generation: version.generation,
+        total_size_bytes: version.total_size_bytes,
         states: states.collect(),
         usage,
     }

@@ -176,7 +176,7 @@ async fn delete(
 ) -> Result<Option<String>, ApiError> {
     let known = models
         .iter()
-        .filter_map(|model| Some((model.clone(), state.artifact(model)?.generation)));
+        .filter_map(|model| Some((model.clone(), state.model_version(model)?.generation)));
     let known = Vec::from_iter(known);
     let mutations = match state.has_guards() {
         true => Vec::from_iter(
@@ -216,7 +216,7 @@ async fn delete(
 /// only one with its content.
 fn has_other_content(state: &Replicated, model: &ModelRef) -> bool {
     let mut placements = state
-        .artifact(model)
+        .model_version(model)
         .into_iter()
         .flat_map(|it| it.placements.values());
     placements.any(|placement| placement.last_error.as_deref() == Some(OTHER_CONTENT))
@@ -224,13 +224,15 @@ fn has_other_content(state: &Replicated, model: &ModelRef) -> bool {
 
 fn is_offline(state: &Replicated, model: &ModelRef) -> bool {
     running_nodes(state, model).next().is_none()
-        && state.artifact(model).is_some_and(|it| !it.placements.is_empty())
+        && state
+            .model_version(model)
+            .is_some_and(|it| !it.placements.is_empty())
 }
 
 /// The nodes with a placement that are not down.
 fn running_nodes<'a>(state: &'a Replicated, model: &ModelRef) -> impl Iterator<Item = &'a NodeId> + use<'a> {
     let nodes = state
-        .artifact(model)
+        .model_version(model)
         .into_iter()
         .flat_map(|it| it.placements.keys());
     nodes.filter(|node| !state.is_down(node))
@@ -245,25 +247,27 @@ fn add(report: &mut ModelsPruned, state: &Replicated, model_ref: ModelRef, reaso
             reason,
         });
     }
-    let artifact = state.artifact(&model_ref).expect("it was judged in this state");
-    let freed_bytes = artifact
+    let version = state
+        .model_version(&model_ref)
+        .expect("it was judged in this state");
+    let freed_bytes = version
         .total_size_bytes
-        .saturating_mul(state.holders(artifact).count() as u64);
+        .saturating_mul(state.holders(version).count() as u64);
     report.freed_bytes = report.freed_bytes.saturating_add(freed_bytes);
     let reached = match state.has_guards() {
-        true => Vec::from_iter(artifact.placements.keys()),
+        true => Vec::from_iter(version.placements.keys()),
         false => running_nodes(state, &model_ref).collect(),
     };
     let has_copy = |node: &&NodeId| {
-        let placement = &artifact.placements[*node];
+        let placement = &version.placements[*node];
         placement.whole || placement.state == PlacementState::Staged
     };
-    let name_freed = reached.len() == artifact.placements.len();
+    let name_freed = reached.len() == version.placements.len();
     let nodes = reached.into_iter().filter(has_copy).cloned().collect();
     report.deleted.push(ModelDeleted {
         label,
-        generation: artifact.generation,
-        total_size_bytes: artifact.total_size_bytes,
+        generation: version.generation,
+        total_size_bytes: version.total_size_bytes,
         name_freed,
         nodes,
         kept_by: Vec::new(),

@@ -145,8 +145,8 @@ async fn models(
             && !(state.is_pruned(model) && state.can_forget(model))
             && node.as_ref().is_none_or(|node| {
                 state
-                    .artifact(model)
-                    .is_some_and(|artifact| artifact.placements.contains_key(node))
+                    .model_version(model)
+                    .is_some_and(|version| version.placements.contains_key(node))
             })
             && model
                 .components()
@@ -210,19 +210,19 @@ fn look_up(ctx: &MasterContext, key: String) -> Result<(u64, ObjectLookup), ApiE
         let unseen: Vec<(Digest, Option<Bytes>)> = {
             let state = ctx.consensus.state();
             let unseen: Vec<_> = state
-                .artifacts()
-                .filter(|(_, artifact)| !places.contains_key(&artifact.manifest))
-                .map(|(_, artifact)| (artifact.manifest, state.blob(&artifact.manifest).cloned()))
+                .model_versions()
+                .filter(|(_, version)| !places.contains_key(&version.manifest))
+                .map(|(_, version)| (version.manifest, state.blob(&version.manifest).cloned()))
                 .collect();
             if unseen.is_empty() {
-                let found = state.artifacts().filter_map(|(model, artifact)| {
-                    let (path, offset_bytes, size_bytes) = places.get(&artifact.manifest)?.clone()?;
+                let found = state.model_versions().filter_map(|(model, version)| {
+                    let (path, offset_bytes, size_bytes) = places.get(&version.manifest)?.clone()?;
                     Some(ObjectView {
                         model_ref: model.clone(),
                         path,
                         offset_bytes,
                         size_bytes,
-                        nodes: state.holders(artifact).cloned().collect(),
+                        nodes: state.holders(version).cloned().collect(),
                     })
                 });
                 let objects = found.collect();

@@ -78,7 +78,10 @@ fn view(state: &Replicated, access: &Access, repository: Repository) -> ModelRef
         let mut view = RefView::default();
         (view.name, view.commit) = (name.to_owned(), revision.target.clone());
         for version in state.versions_of_commit(&repository.id, &revision.target) {
-            if let Some(seal) = state.artifact(version).and_then(|artifact| artifact.seal) {
+            if let Some(seal) = state
+                .model_version(version)
+                .and_then(|model_version| model_version.seal)
+            {
                 view.commit = commit_id(version, &seal.root);
                 view.versions
                     .extend(access.sees(version).then(|| version.clone()));

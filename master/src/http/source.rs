@@ -31,7 +31,7 @@ pub(super) fn model_view(
     model: &ModelRef,
     shows: impl Fn(&NodeId) -> bool,
 ) -> Option<ModelView> {
-    let (manifest, sources) = (state.artifact(model)?.manifest, state.origin_sources(model));
+    let (manifest, sources) = (state.model_version(model)?.manifest, state.origin_sources(model));
     let mut view = ModelView {
         source: sources.and_then(|sources| shown(state, access, &manifest, &sources)),
         usage: standing.view(),

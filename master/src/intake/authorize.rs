@@ -104,7 +104,7 @@ fn refuse_contradicted(state: &State, version: &Resolved, used_for: Use<'_>) -> 
     let is_exempt =
         version.origin == Origin::Staged || state.pins_of(model).any(|(name, _)| used_for == Use::Pin(name));
     let is_stored = state
-        .artifact(model)
+        .model_version(model)
         .is_some_and(|stored| stored.manifest == version.manifest.digest);
     match state.contradicted_file(model).filter(|_| is_stored && !is_exempt) {
         None => Ok(()),
@@ -124,8 +124,10 @@ fn refuse_contradicted(state: &State, version: &Resolved, used_for: Use<'_>) -> 
 fn confine_name(state: &State, access: &Access, version: &mut Resolved) -> Result<(), ApiError> {
     let model = &version.model;
     let is_shared = version.origin != Origin::Hub && access.only_uses(state, &model.model_id);
-    let known = state.artifact(model).filter(|artifact| artifact.seal.is_some());
-    if is_shared && known.is_none_or(|artifact| artifact.manifest != version.manifest.digest) {
+    let known = state
+        .model_version(model)
+        .filter(|model_version| model_version.seal.is_some());
+    if is_shared && known.is_none_or(|model_version| model_version.manifest != version.manifest.digest) {
         let remedy = "Take it from the hub repository of that name or from a staged version, or store your own files \
                       under another --model-id";
         return Err(access.shared_denied(&model.model_id, remedy));
@@ -153,7 +155,7 @@ fn confine_name(state: &State, access: &Access, version: &mut Resolved) -> Resul
 fn set_base(state: &State, access: &Access, version: &mut Resolved, base: ModelRef) {
     let (name, why) = match &mut version.name {
         _ if !access.sees(&base) => ("this model".into(), "its id is outside the token's scope"),
-        _ if state.artifact(&base).is_none() => (base.to_string(), "the cluster does not have it"),
+        _ if state.model_version(&base).is_none() => (base.to_string(), "the cluster does not have it"),
         Some(name) => return name.naming.base = Some(base),
         None => (base.to_string(), "this request records no name for the version"),
     };

@@ -22,7 +22,7 @@ const STORED_ADVICE: &str = "GET /api/v1/models/manifest shows the stored manife
 /// The digest of the manifest that the model's name stands for. A pin reserves its name before any job exists. An
 /// unsealed manifest that no pin or live job uses does not count, so that a failed request can be corrected.
 pub(super) fn stored_manifest(state: &State, model: &ModelRef) -> Option<Digest> {
-    let known = state.artifact(model).map(|artifact| artifact.manifest);
+    let known = state.model_version(model).map(|version| version.manifest);
     let pinned = || {
         state
             .pins()

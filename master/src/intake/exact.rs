@@ -140,7 +140,7 @@ impl SourceKey {
                 ));
             }
         };
-        let (model, _) = state.artifacts().find(|(model, version)| {
+        let (model, _) = state.model_versions().find(|(model, version)| {
             state.whole_of(model) == id && access.sees(model) && state.is_available(version)
         })?;
         Some(format!(

@@ -23,7 +23,7 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Asks nodes that have the version for a defect in its files. A manifest shows only the files' names and sizes.
 pub(crate) async fn known_defect(ctx: &MasterContext, state: &State, model: &ModelRef) -> Option<String> {
-    for node in Vec::from_iter(state.holders(state.artifact(model)?).take(MAX_INSPECTED)) {
+    for node in Vec::from_iter(state.holders(state.model_version(model)?).take(MAX_INSPECTED)) {
         if let Ok(Ok(info)) = timeout(INSPECT_TIMEOUT, ctx.sessions.inspect(node, model, false)).await
             && let Ok(summary) = serde_json::from_slice::<ModelSummary>(&info.summary)
         {
@@ -62,7 +62,8 @@ impl Files {
         let versions = state
             .versions_of_commit(model_id, commit)
             .filter(|version| state.is_sealed(version));
-        let manifests = versions.filter_map(|version| state.manifest(&state.artifact(version)?.manifest));
+        let manifests =
+            versions.filter_map(|version| state.manifest(&state.model_version(version)?.manifest));
         let add = |manifest: Manifest| {
             let model = manifest.model.clone();
             self.add(manifest);

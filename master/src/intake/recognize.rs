@@ -138,7 +138,7 @@ pub(super) fn reuploaded(state: &State, name: &str, listing: &SourceListing) -> 
 
 /// The version's manifest digest and seal, or `None` until it is sealed.
 fn sealed_version(state: &State, model: &ModelRef) -> Option<SealedVersion> {
-    let version = state.artifact(model)?;
+    let version = state.model_version(model)?;
     Some(SealedVersion {
         manifest: version.manifest,
         seal: version.seal?,
@@ -157,7 +157,7 @@ fn with_facts(base: &str, facts: &[(&str, &str)]) -> String {
 fn candidates(state: &State, model: &ModelRef, bases: &[String], size_bytes: u64) -> Vec<ModelRef> {
     let pinned = state.pins().flat_map(|(_, pin)| pin.versions());
     let pinned = pinned.map(|version| (&version.content.model, version.content.total_size_bytes, u64::MAX));
-    let staged = state.artifacts();
+    let staged = state.model_versions();
     let staged = staged.map(|(name, it)| {
         (
             name,

@@ -132,18 +132,18 @@ impl Resolved {
     /// A version that the cluster knows, with this stored source list. Without one, only peers can supply it.
     pub fn from_state(state: &State, model: &ModelRef, sources: Option<Digest>) -> Result<Self, ApiError> {
         let found = state
-            .artifact(model)
+            .model_version(model)
             .and_then(|known| Some((known, Blob::stored(state, known.manifest)?)));
-        let (artifact, manifest) = found.ok_or_else(|| ApiError::refused(Reply::ModelNotFound))?;
-        let none = || Blob::new(Sources(vec![String::new(); artifact.files as usize]).encode());
+        let (version, manifest) = found.ok_or_else(|| ApiError::refused(Reply::ModelNotFound))?;
+        let none = || Blob::new(Sources(vec![String::new(); version.files as usize]).encode());
         Ok(Self {
             model: model.clone(),
-            size_bytes: artifact.total_size_bytes,
+            size_bytes: version.total_size_bytes,
             manifest,
             sources: sources
                 .and_then(|digest| Blob::stored(state, digest))
                 .unwrap_or_else(none),
-            origin: Origin::Earlier(artifact.generation),
+            origin: Origin::Earlier(version.generation),
             name: None,
             warnings: Vec::new(),
             is_incomplete: false,

@@ -117,7 +117,7 @@ fn named<'a>(state: &'a State, access: &Access, text: &str) -> Result<&'a ModelR
     let (name, query) = text.split_once('?').unwrap_or((text, ""));
     let (id, revision) = name.split_once('@').ok_or_else(invalid)?;
     let [id, revision] = [id, revision].map(|part| percent_decode_str(part).decode_utf8_lossy());
-    let models = state.artifacts().map(|(model, _)| model);
+    let models = state.model_versions().map(|(model, _)| model);
     let known = Vec::from_iter(models.filter(|model| model.model_id == id && access.sees(model)));
     let mut matching = Vec::from_iter(known.iter().copied().filter(|model| model.revision == revision));
     for (key, value) in url::form_urlencoded::parse(query.as_bytes()) {

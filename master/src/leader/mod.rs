@@ -156,8 +156,8 @@ impl Sessions {
             .first()
             .filter(|_| ids.len() == 1)
             .map_or_default(|id| id.to_string());
-        let artifacts = models.iter().filter_map(|model| state.artifact(model));
-        let mut nodes = BTreeSet::from_iter(artifacts.flat_map(|artifact| artifact.placements.keys()));
+        let versions = models.iter().filter_map(|model| state.model_version(model));
+        let mut nodes = BTreeSet::from_iter(versions.flat_map(|version| version.placements.keys()));
         nodes.retain(|node| !state.is_down(node));
         let (request, deadline) = (
             request::Body::SampleUsage(only_id),

@@ -121,7 +121,7 @@ impl Scrape {
         self.gauge(
             "mooncake_models",
             "Model versions known",
-            state.artifacts().count(),
+            state.model_versions().count(),
         );
         let help = "Protected model versions with no intact copy left";
         self.gauge("mooncake_lost_models", help, state.lost_models().count());

@@ -106,7 +106,7 @@ fn contents(state: &State) -> String {
         "{} jobs ({} not ended), {} models, {} nodes",
         state.jobs().count(),
         state.live_job_count(),
-        state.artifacts().count(),
+        state.model_versions().count(),
         state.nodes().count()
     )
 }

@@ -142,7 +142,7 @@ impl Purge {
             Err(error) => format!("node {node} cannot delete its copy of {model}: {error}"),
         };
         let has_supply = state
-            .artifact(&model)
+            .model_version(&model)
             .is_some_and(|a| a.acquiring.is_some() || state.is_available(a));
         let blocked = state
             .live_jobs_of(&model)

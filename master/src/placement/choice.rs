@@ -259,8 +259,8 @@ impl<'a> Round<'a> {
         };
         // A target whose seed has failed gets the seed's error, but its placement does not fail.
         let placement = state
-            .artifact(&version.content.model)
-            .and_then(|artifact| artifact.placements.get(node));
+            .model_version(&version.content.model)
+            .and_then(|model_version| model_version.placements.get(node));
         let code = state
             .cause(job, Some(node))
             .and_then(|cause| Code::parse(&cause.code));
@@ -286,7 +286,7 @@ impl<'a> Round<'a> {
         let state = self.state;
         let mut placements = state
             .models_on(id)
-            .filter_map(|model| state.artifact(model)?.placements.get(id));
+            .filter_map(|model| state.model_version(model)?.placements.get(id));
         placements.any(|placement| placement.authorised_ms < node.since_ms)
             && !self.has_passed(node.since_ms.saturating_add(self.memory.config.grace_ms))
     }

@@ -160,8 +160,8 @@ impl<'a> Round<'a> {
         for (model, held) in &report.unsettled {
             let is_recordable = state.can_adopt(model, held.manifest)
                 || state
-                    .artifact(model)
-                    .is_some_and(|artifact| holds_sealed(artifact, held));
+                    .model_version(model)
+                    .is_some_and(|version| holds_sealed(version, held));
             if !is_recordable || report.damaged.contains_key(model) || state.is_deleting(model, node) {
                 continue;
             }
@@ -185,7 +185,7 @@ impl<'a> Round<'a> {
             .into_iter()
             .flat_map(|report| &report.damaged)
         {
-            let is_protected = state.artifact(model).is_some()
+            let is_protected = state.model_version(model).is_some()
                 && !state.is_expendable(model)
                 && !state.is_deleting(model, node);
             if !is_protected
@@ -234,8 +234,8 @@ impl<'a> Round<'a> {
     ) -> Progress {
         let state = self.state;
         let size_bytes = state
-            .artifact(model)
-            .map_or(0, |artifact| artifact.total_size_bytes);
+            .model_version(model)
+            .map_or(0, |version| version.total_size_bytes);
         let has_idle_receiver = || {
             state.nodes().any(|(id, _)| {
                 state.takes_new_work(id)

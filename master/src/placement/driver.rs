@@ -221,12 +221,11 @@ impl Driver {
 
     async fn check(&self, state: State, check: Check) -> Outcome {
         let (ctx, node, model) = (&self.ctx, &check.copy.node, &check.copy.model);
-        let Some(artifact) = state.artifact(model) else {
+        let Some(version) = state.model_version(model) else {
             return Outcome::Interrupted;
         };
         let path = ctx.sessions.facts().staged_path(model, node);
-        if path.is_some()
-            && path.as_ref() != artifact.placements.get(node).and_then(|p| p.local_path.as_ref())
+        if path.is_some() && path.as_ref() != version.placements.get(node).and_then(|p| p.local_path.as_ref())
         {
             // The store has moved. The copy is recorded again, with its new path.
             let (report, now_ms) = (check.copy, ctx.now_ms());
@@ -236,7 +235,7 @@ impl Driver {
         }
         let request = Body::Check(pb::Check {
             model: Some(model.clone().into()),
-            seal: artifact.seal.map(Into::into),
+            seal: version.seal.map(Into::into),
             reread: check.reread,
             for_job: !check.reread && !check.jobs.is_empty(),
             origin: state.origin_for_trust(model, node),

@@ -48,7 +48,7 @@ enum Removal<'a> {
 fn is_wanted(state: &State, node: &NodeId, request: &SpaceRequest) -> bool {
     let mut placements = state
         .models_on(node)
-        .filter_map(|model| state.artifact(model)?.placements.get(node));
+        .filter_map(|model| state.model_version(model)?.placements.get(node));
     request.best_effort || placements.any(|placement| placement.state == PlacementState::Acquiring)
 }
 
@@ -126,7 +126,7 @@ impl<'a> Round<'a> {
             }) || state
                 .job_intent(id)
                 .is_some_and(|intent| !intent.any_seed || intent.preferred_seed.as_ref() == Some(node));
-            let stands_in = state.artifact(model)?.acquiring.as_ref() == Some(node)
+            let stands_in = state.model_version(model)?.acquiring.as_ref() == Some(node)
                 && fault.node != *node
                 && !is_asked
                 && state.live_jobs_of(model).all(|(_, job)| !job.is_target(node))
@@ -255,15 +255,18 @@ impl<'a> Round<'a> {
             return Some(Removal::Staging);
         }
         let held = self.reports.nodes.get(node)?.unsettled.get(model);
-        let Some(artifact) = state.artifact(model).filter(|artifact| artifact.seal.is_some()) else {
+        let Some(version) = state
+            .model_version(model)
+            .filter(|version| version.seal.is_some())
+        else {
             let adoptable = held.is_some_and(|held| state.can_adopt(model, held.manifest));
             return (adoptable && !self.failed_to_adopt(node, model)).then_some(Removal::Later);
         };
         // A copy whose content differs from the sealed version has no keeper, because no other copy has the same bytes.
-        if held.is_some_and(|held| holds_other_content(artifact, held)) {
+        if held.is_some_and(|held| holds_other_content(version, held)) {
             return None;
         }
-        let generation = artifact.generation;
+        let generation = version.generation;
         if state.is_expendable(model) {
             state.plan_expendable_eviction(model, generation, node).ok()?;
             return Some(match self.is_busy(&ActionLane::Model(model.clone())) {

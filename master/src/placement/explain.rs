@@ -18,7 +18,7 @@ pub(crate) fn copies(
     outbound_only: &[NodeId],
 ) -> Vec<CopyDetails> {
     let nodes = state
-        .artifact(model)
+        .model_version(model)
         .into_iter()
         .flat_map(|a| a.placements.keys());
     let (pins, causes) = (Vec::from_iter(state.pins_of(model)), causes(state, model));

@@ -107,8 +107,8 @@ fn judge(state: &State, access: &Access, wanted: &Wanted<'_>, requests: Vec<Opti
     fit.evictions = Vec::from_iter(evicting.into_iter().map(|(model, nodes)| {
         Eviction {
             total_size_bytes: state
-                .artifact(&model)
-                .map_or(0, |artifact| artifact.total_size_bytes),
+                .model_version(&model)
+                .map_or(0, |version| version.total_size_bytes),
             model_ref: access.sees(&model).then_some(model),
             nodes,
         }
@@ -118,11 +118,11 @@ fn judge(state: &State, access: &Access, wanted: &Wanted<'_>, requests: Vec<Opti
 
 /// Whether the node's copy may be evicted, if `gone` of the model's other copies are evicted too.
 fn may_evict(state: &State, model: &ModelRef, node: &NodeId, gone: usize) -> bool {
-    let Some(artifact) = state.artifact(model) else {
+    let Some(version) = state.model_version(model) else {
         return false;
     };
     let scope = DeleteScope::Nodes(vec![node.clone()]);
     let keepers = if state.is_pushed(model) { PUSHED_COPIES } else { 1 };
-    state.plan_deletion(model, artifact.generation, &scope).is_ok()
+    state.plan_deletion(model, version.generation, &scope).is_ok()
         && (state.is_expendable(model) || state.other_copies(model, node).nth(gone + keepers - 1).is_some())
 }

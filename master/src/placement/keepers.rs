@@ -214,7 +214,7 @@ impl<'a> Round<'a> {
             error: None,
         };
         for node in state
-            .artifact(model)
+            .model_version(model)
             .into_iter()
             .flat_map(|a| a.placements.keys())
         {

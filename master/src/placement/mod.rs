@@ -289,8 +289,8 @@ impl Round<'_> {
 /// Whether peers can supply the model.
 pub(crate) fn is_available(state: &State, model: &ModelRef) -> bool {
     state
-        .artifact(model)
-        .is_some_and(|artifact| state.is_available(artifact))
+        .model_version(model)
+        .is_some_and(|version| state.is_available(version))
 }
 
 /// Returns an unfinished job for the model that has the node as its seed or as a target.

@@ -105,23 +105,23 @@ pub(super) struct Supply {
 impl Supply {
     /// Authorizes the download on `reader`. `None` if the model or the node has gone.
     pub fn authorization(&self, state: &State, reader: &NodeId, now_ms: u64) -> Option<Entry> {
-        let artifact = state.artifact(&self.model)?;
+        let version = state.model_version(&self.model)?;
         let authorization = Mutation::AuthoriseNetworkDownload {
             model: self.model.clone(),
-            generation: artifact.generation,
-            attempt: artifact.attempts + 1,
+            generation: version.generation,
+            attempt: version.attempts + 1,
             node: reader.clone(),
             incarnation: state.node(reader)?.incarnation,
             job: self.job.clone(),
         };
-        let is_waiting = replication(artifact, &self.target) == Some(self.fence);
+        let is_waiting = replication(version, &self.target) == Some(self.fence);
         is_waiting.then(|| authorization.at(now_ms))
     }
 }
 
 /// The fencing token of the node's running replication.
-fn replication(artifact: &ModelVersion, node: &NodeId) -> Option<Fence> {
-    let placement = artifact.placements.get(node)?;
+fn replication(version: &ModelVersion, node: &NodeId) -> Option<Fence> {
+    let placement = version.placements.get(node)?;
     (placement.state == PlacementState::Acquiring && placement.kind == TaskKind::Replicate)
         .then_some(placement.fence)
 }
@@ -162,22 +162,22 @@ impl Round<'_> {
             let since_ms = |node: &NodeId| (node.clone(), earlier.get(node).copied().unwrap_or(now_ms));
             let since_ms = BTreeMap::from_iter(isolated.iter().map(since_ms));
             // Until the seal, nothing could prove that a second download has the same content.
-            if let Some(artifact) = state
-                .artifact(model)
-                .filter(|artifact| state.is_available(artifact))
+            if let Some(version) = state
+                .model_version(model)
+                .filter(|version| state.is_available(version))
                 && !self.is_busy(&ActionLane::Network(model.clone()))
                 && !has_fault!(self, NetworksShareOneDownload)
             {
                 let patience_ms = self.memory.config.isolation_ms;
                 let waiting = since_ms
                     .iter()
-                    .filter(|(node, _)| replication(artifact, node).is_some());
+                    .filter(|(node, _)| replication(version, node).is_some());
                 // A target that accepts connections goes first, because its download also serves the others.
                 let due =
                     waiting.filter(|(_, since_ms)| self.has_passed(since_ms.saturating_add(patience_ms)));
                 let first = due.min_by_key(|(node, since_ms)| (reports.inbound(node), **since_ms));
                 if let Some(supply) =
-                    first.and_then(|(target, _)| self.supply(model, artifact, target, isolated))
+                    first.and_then(|(target, _)| self.supply(model, version, target, isolated))
                 {
                     let handling = (supply.target.clone(), supply.job.clone());
                     self.memory.networks.handling.insert(model.clone(), handling);
@@ -191,26 +191,26 @@ impl Round<'_> {
     fn supply(
         &mut self,
         model: &ModelRef,
-        artifact: &ModelVersion,
+        version: &ModelVersion,
         target: &NodeId,
         isolated: &BTreeSet<NodeId>,
     ) -> Option<Supply> {
         let (state, reports) = (self.state, self.reports);
         let is_supplier = |node: &NodeId| {
-            artifact.placements.get(node).is_some_and(|placement| {
+            version.placements.get(node).is_some_and(|placement| {
                 let is_running = placement.state == PlacementState::Acquiring;
                 placement.whole
                     || (is_running && (placement.kind == TaskKind::Acquire || !isolated.contains(node)))
             })
         };
-        let suppliers = artifact
+        let suppliers = version
             .placements
             .keys()
             .filter(|node| is_supplier(node) && reports.ready(node).is_some());
         let mut suppliers = Vec::from_iter(suppliers.cloned());
         // Prefer nodes that downloaded from the source: each did so for its own network, which may be the target's.
         suppliers.sort_by_cached_key(|node| {
-            let has_downloaded = artifact.placements[node].kind == TaskKind::Acquire;
+            let has_downloaded = version.placements[node].kind == TaskKind::Acquire;
             Reverse((has_downloaded, proximity(state, target, node)))
         });
         suppliers.truncate(MAX_DIALS);
@@ -245,10 +245,10 @@ impl Round<'_> {
             .flatten()
             .filter(|(_, reader)| reader.got_other_content);
         let misled = misled.map(|(node, _)| node.clone()).take(MAX_DIALS).collect();
-        let size_bytes = artifact.total_size_bytes;
+        let size_bytes = version.total_size_bytes;
         let is_reader = |node: &NodeId| {
             let has_capacity = || {
-                replication(artifact, node).is_some()
+                replication(version, node).is_some()
                     || (self.ranking.fits(node, size_bytes) && !self.would_queue(model, node))
             };
             !is_supplier(node)
@@ -286,7 +286,7 @@ impl Round<'_> {
         Some(Supply {
             model: model.clone(),
             target: target.clone(),
-            fence: replication(artifact, target)?,
+            fence: replication(version, target)?,
             job: job.clone(),
             suppliers,
             misled,

@@ -93,7 +93,7 @@ fn named_seed<'a>(state: &State, pin: &'a Pin) -> Option<&'a NodeId> {
 
 /// The node whose download was interrupted, and which has part of the model.
 fn earlier_seed<'a>(state: &'a State, content: &PinContent) -> Option<&'a NodeId> {
-    let mut placements = state.artifact(&content.model)?.placements.iter();
+    let mut placements = state.model_version(&content.model)?.placements.iter();
     let (node, _) = placements.find(|(_, p)| {
         p.kind == TaskKind::Acquire && p.state == PlacementState::Planned && p.last_error.is_none()
     })?;
@@ -137,7 +137,9 @@ impl Round<'_> {
         let named = named_seed(state, pin);
         let (mut options, mut candidates) = (JobOptions::default(), Candidates::default());
         if is_available(state, &content.model) {
-            options.generation = state.artifact(&content.model).map(|artifact| artifact.generation);
+            options.generation = state
+                .model_version(&content.model)
+                .map(|model_version| model_version.generation);
         } else if named.is_none() || settings.extra_seeds > 0 {
             options.extra_seeds = settings.extra_seeds;
             let (mut failed_jobs, mut is_refused) = (0, false);

@@ -129,8 +129,8 @@ fn progress_of_job<'a>(state: &'a State, pin: &Pin, version: &'a PinVersion, nod
     // A staged copy does not count if the failed job only checked it: the copy may predate the node's trusted keys, and
     // needs another check.
     let placement = state
-        .artifact(model)
-        .and_then(|artifact| artifact.placements.get(node));
+        .model_version(model)
+        .and_then(|model_version| model_version.placements.get(node));
     if state.is_staged(model, node)
         && (view.kind.is_some() || placement.is_some_and(|placement| placement.authorised_ms >= failed_ms))
         && !view

@@ -52,7 +52,7 @@ enum Rest {
 impl Settled {
     fn still_holds(&self, state: &State, name: &str, pin: &Pin) -> bool {
         let is_same = |version: &PinVersion| {
-            let address = |state: &State| state.artifact(&version.content.model).map(ptr::from_ref);
+            let address = |state: &State| state.model_version(&version.content.model).map(ptr::from_ref);
             address(state) == address(&self.state)
         };
         state.has_same_nodes(&self.state)

@@ -53,13 +53,13 @@ impl Round<'_> {
     pub(super) fn pushes(&mut self) {
         let (state, mut jobs) = (self.state, 0);
         for model in state.pushed_models() {
-            let Some(artifact) = state.artifact(model) else {
+            let Some(version) = state.model_version(model) else {
                 continue;
             };
-            let (generation, scope) = (artifact.generation, DeleteScope::All);
-            if artifact.seal.is_none() {
+            let (generation, scope) = (version.generation, DeleteScope::All);
+            if version.seal.is_none() {
                 let keep_ms = self.memory.config.keep_partial_push_ms;
-                if artifact
+                if version
                     .unwanted_since_ms
                     .is_some_and(|ms| self.has_passed(ms.saturating_add(keep_ms)))
                     && state.plan_deletion(model, generation, &scope).is_ok()
@@ -77,7 +77,7 @@ impl Round<'_> {
                 continue;
             }
             // A node that is only restarting still counts.
-            let holders = artifact.placements.keys().filter(|id| {
+            let holders = version.placements.keys().filter(|id| {
                 state.is_staged(model, id)
                     && !state.is_draining(id)
                     && state.node(id).is_some_and(|node| !self.is_gone(node))

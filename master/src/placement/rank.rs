@@ -262,17 +262,17 @@ fn rotate(candidates: &mut [&NodeId], failed_jobs: u32) {
 /// The size of the copies on each node that no pin keeps there, and that are not protected last copies.
 pub(crate) fn evictable_bytes(state: &State) -> BTreeMap<&NodeId, u64> {
     let mut all = BTreeMap::<_, u64>::new();
-    for (model, artifact) in state.artifacts() {
-        if artifact.placements.len() < 2 && !state.is_expendable(model) {
+    for (model, version) in state.model_versions() {
+        if version.placements.len() < 2 && !state.is_expendable(model) {
             continue;
         }
         let pins = Vec::from_iter(state.pins_of(model));
-        for (node, placement) in &artifact.placements {
+        for (node, placement) in &version.placements {
             if placement.state == PlacementState::Staged
                 && !pins.iter().any(|(name, pin)| state.keeps_on(name, pin, node))
             {
                 let bytes = all.entry(node).or_default();
-                *bytes = bytes.saturating_add(artifact.total_size_bytes);
+                *bytes = bytes.saturating_add(version.total_size_bytes);
             }
         }
     }
@@ -282,7 +282,7 @@ pub(crate) fn evictable_bytes(state: &State) -> BTreeMap<&NodeId, u64> {
 pub(crate) fn loads(state: &State) -> BTreeMap<&NodeId, Load> {
     let mut all: BTreeMap<_, _> = state.nodes().map(|(id, _)| (id, Load::default())).collect();
     for model in state.wanted_models() {
-        let Some(artifact) = state.artifact(model) else {
+        let Some(version) = state.model_version(model) else {
             continue;
         };
         let (mut receivers, mut fetching) = (BTreeSet::new(), BTreeSet::new());
@@ -307,7 +307,7 @@ pub(crate) fn loads(state: &State) -> BTreeMap<&NodeId, Load> {
         }
         for node in receivers {
             if let Some(load) = all.get_mut(node) {
-                load.bytes = load.bytes.saturating_add(artifact.total_size_bytes);
+                load.bytes = load.bytes.saturating_add(version.total_size_bytes);
             }
         }
     }

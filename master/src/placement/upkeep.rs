@@ -81,13 +81,13 @@ impl Retries {
 
 /// The model version to which a damaged copy can be restored: it must be sealed, and have the same content as the copy.
 pub(super) fn repairable<'a>(state: &'a State, model: &ModelRef, held: &Held) -> Option<&'a ModelVersion> {
-    let artifact = state.artifact(model);
-    artifact.filter(|artifact| artifact.seal.is_some() && !holds_other_content(artifact, held))
+    let version = state.model_version(model);
+    version.filter(|version| version.seal.is_some() && !holds_other_content(version, held))
 }
 
 /// Whether the deletion is an eviction that must not take the model's last copy.
 pub(super) fn needs_keeper(state: &State, model: &ModelRef, tombstone: &Tombstone) -> bool {
-    tombstone.eviction && state.artifact(model).is_some() && !state.is_expendable(model)
+    tombstone.eviction && state.model_version(model).is_some() && !state.is_expendable(model)
 }
 
 impl Round<'_> {
@@ -195,12 +195,14 @@ impl Round<'_> {
                     }
                     continue;
                 }
-                let Some(artifact) = state.artifact(model).filter(|a| !a.placements.contains_key(node))
+                let Some(version) = state
+                    .model_version(model)
+                    .filter(|a| !a.placements.contains_key(node))
                 else {
                     continue;
                 };
                 let reason = match report.damaged.get(model) {
-                    _ if holds_other_content(artifact, held) => OTHER_CONTENT,
+                    _ if holds_other_content(version, held) => OTHER_CONTENT,
                     Some(damage) => &damage.reason,
                     None => continue,
                 };
@@ -225,8 +227,8 @@ impl Round<'_> {
     pub(super) fn awaits_record(&self, model: &ModelRef) -> bool {
         let state = self.state;
         self.reports.nodes.iter().any(|(node, report)| {
-            let held = report.unsettled.get(model).zip(state.artifact(model));
-            held.is_some_and(|(held, artifact)| holds_sealed(artifact, held))
+            let held = report.unsettled.get(model).zip(state.model_version(model));
+            held.is_some_and(|(held, version)| holds_sealed(version, held))
                 && state.is_in_service(node)
                 && !state.is_staged(model, node)
                 && !state.is_deleting(model, node)
@@ -241,8 +243,8 @@ impl Round<'_> {
                 .iter()
                 .filter(|(model, _)| report.damaged.contains_key(*model))
             {
-                let artifact = repairable(state, model, held);
-                let placement = artifact.and_then(|artifact| artifact.placements.get(node));
+                let version = repairable(state, model, held);
+                let placement = version.and_then(|version| version.placements.get(node));
                 let available = is_available(state, model);
                 let lane = ActionLane::Repair(node.clone(), model.clone());
                 if !placement
@@ -266,7 +268,7 @@ impl Round<'_> {
                 if let Some(mut job) = self.derive_job(subject, node) {
                     job.candidates = self.ranking.seeds(&Download {
                         model: Some(model),
-                        size_bytes: artifact.map_or(0, |artifact| artifact.total_size_bytes),
+                        size_bytes: version.map_or(0, |version| version.total_size_bytes),
                         targets: &job.create.targets,
                         preferred: std::slice::from_ref(&job.create.seed),
                         failed_jobs: failure
@@ -304,7 +306,7 @@ impl Round<'_> {
         tried.retain(|node, _| state.node(node).is_some());
         tried.insert(target.clone(), failures);
         self.ranking
-            .assign(target, state.artifact(model)?.total_size_bytes, 0);
+            .assign(target, state.model_version(model)?.total_size_bytes, 0);
         let job = id;
         self.memory
             .retries
@@ -361,7 +363,10 @@ impl Round<'_> {
                     .is_none_or(|ms| job.last_error.is_some() && ms + 2 * MAX_REPAIR_RETRY_MS > now_ms),
                 None => is_starting,
             });
-        for (model, artifact) in state.artifacts().filter(|(_, artifact)| artifact.seal.is_some()) {
+        for (model, version) in state
+            .model_versions()
+            .filter(|(_, version)| version.seal.is_some())
+        {
             // In the state, a damaged copy looks like a placement without data. Only the node's report tells them
             // apart.
             let is_empty = |node| {
@@ -372,16 +377,16 @@ impl Round<'_> {
             // Keep the model until its last job expires, because that job can still be retried.
             let expired = |since_ms: u64| since_ms.saturating_add(state.limits().job_ttl_ms) <= now_ms;
             if state.can_forget(model)
-                && artifact.placements.keys().all(is_empty)
+                && version.placements.keys().all(is_empty)
                 && !reports
                     .nodes
                     .values()
                     .any(|report| report.unsettled.contains_key(model))
-                && (state.is_expendable(model) || artifact.unwanted_since_ms.is_some_and(expired))
+                && (state.is_expendable(model) || version.unwanted_since_ms.is_some_and(expired))
             {
                 let change = Mutation::ForgetModel {
                     model: model.clone(),
-                    generation: artifact.generation,
+                    generation: version.generation,
                 };
                 self.start(
                     ActionLane::Model(model.clone()),

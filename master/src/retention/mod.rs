@@ -75,13 +75,17 @@ impl<'a> Retention<'a> {
     pub fn standing(&self, model: &ModelRef) -> Standing<'a> {
         let (state, mut linking) = (self.state, Vec::new());
         let requested_ms = state.requested_ms(model);
-        let recorded_ms = state.artifact(model).and_then(|it| it.unwanted_since_ms);
+        let recorded_ms = state.model_version(model).and_then(|it| it.unwanted_since_ms);
         let mut standing = Standing {
             requested_ms,
             known_ms: requested_ms.or(recorded_ms).unwrap_or(self.now_ms),
             ..Standing::default()
         };
-        for (node, placement) in state.artifact(model).into_iter().flat_map(|it| &it.placements) {
+        for (node, placement) in state
+            .model_version(model)
+            .into_iter()
+            .flat_map(|it| &it.placements)
+        {
             if state.is_down(node) {
                 continue;
             }

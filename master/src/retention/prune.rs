@@ -125,8 +125,9 @@ impl<'a> Group<'a> {
         let standings = Vec::from_iter(models.iter().map(|model| retention.standing(model)));
         let members = || models.iter().zip(&standings);
         let staged = members().filter(|(_, standing)| standing.staged_nodes > 0);
-        let manifests = staged
-            .filter_map(|(model, _)| Manifest::decode(state.blob(&state.artifact(model)?.manifest)?).ok());
+        let manifests = staged.filter_map(|(model, _)| {
+            Manifest::decode(state.blob(&state.model_version(model)?.manifest)?).ok()
+        });
         let sizes = BTreeMap::from_iter(
             manifests
                 .flat_map(|it| it.files)

@@ -34,7 +34,7 @@ impl ActivePlacements {
                 .collect();
         }
         for ((id, session), (revision, models)) in observed.sessions.iter().zip(self.nodes.values_mut()) {
-            let is_active = |model: &&ModelRef| !is_idle(state.artifact(model), id, session, model);
+            let is_active = |model: &&ModelRef| !is_idle(state.model_version(model), id, session, model);
             if let Some(reported) = session.changes_since(std::mem::replace(revision, session.revision)) {
                 for model in reported.chain(changed.iter().copied()) {
                     match is_active(&model) {
@@ -68,9 +68,9 @@ impl ActivePlacements {
     }
 }
 
-fn is_idle(artifact: Option<&ModelVersion>, id: &NodeId, session: &Session, model: &ModelRef) -> bool {
+fn is_idle(version: Option<&ModelVersion>, id: &NodeId, session: &Session, model: &ModelRef) -> bool {
     match (
-        artifact.and_then(|a| a.placements.get(id)),
+        version.and_then(|a| a.placements.get(id)),
         session.holdings.get(model),
     ) {
         (Some(placement), Some(held)) => {
@@ -80,7 +80,7 @@ fn is_idle(artifact: Option<&ModelVersion>, id: &NodeId, session: &Session, mode
                     .local_path
                     .as_ref()
                     .is_none_or(|path| *path == held.local_path)
-                && artifact.is_some_and(|a| holds_sealed(a, held))
+                && version.is_some_and(|a| holds_sealed(a, held))
         }
         (None, None) => session.sent.get(model).is_none_or(|sent| sent.running.is_none()),
         _ => false,

@@ -21,19 +21,19 @@ impl<'a> Round<'a> {
         let models = self.backlog.unqueued().chain(self.ranks.awaited()).chain(firsts);
         let mut queue = BTreeSet::from_iter(models.filter_map(|model| self.download(model)));
         while let Some((rank, model, node)) = queue.pop_first() {
-            let Some(artifact) = state.artifact(model) else {
+            let Some(version) = state.model_version(model) else {
                 continue;
             };
             if let Some(node) = node {
                 let (_, started): &mut (u64, Vec<_>) = replications.entry(model).or_default();
-                started.extend(self.start(node, self.queued(model, artifact, node, rank, false), artifact));
+                started.extend(self.start(node, self.queued(model, version, node, rank, false), version));
                 continue;
             }
-            let next = self.next_in_backlog(model, artifact, rank);
+            let next = self.next_in_backlog(model, version, rank);
             queue.extend(next.and_then(|model| self.download(model)));
-            let (mut attempt, mut seed) = (artifact.attempts + 1, artifact.acquiring.as_ref());
-            if seed.is_none() && !self.has_holder(model, artifact) {
-                seed = self.start_download(model, artifact, rank);
+            let (mut attempt, mut seed) = (version.attempts + 1, version.acquiring.as_ref());
+            if seed.is_none() && !self.has_holder(model, version) {
+                seed = self.start_download(model, version, rank);
                 if seed.is_none() {
                     continue;
                 }
@@ -43,11 +43,11 @@ impl<'a> Round<'a> {
             replications.insert(model, (attempt, Vec::new()));
             let targets = self.ranks.of_targets(state, model).into_iter();
             let due =
-                targets.filter(|(node, _)| seed != Some(node) && self.may_replicate(model, artifact, node));
+                targets.filter(|(node, _)| seed != Some(node) && self.may_replicate(model, version, node));
             queue.extend(due.map(|(node, rank)| (rank, model, Some(node))));
         }
         for (model, (attempt, nodes)) in replications {
-            let generation = state.artifact(model).map_or(0, |artifact| artifact.generation);
+            let generation = state.model_version(model).map_or(0, |version| version.generation);
             let attempts = (attempt..).step_by(MAX_AUTHORISE_NODES);
             for (nodes, first_attempt) in nodes.chunks(MAX_AUTHORISE_NODES).zip(attempts) {
                 self.propose(Mutation::AuthoriseReplicate {
@@ -75,23 +75,23 @@ impl<'a> Round<'a> {
     fn next_in_backlog(
         &self,
         model: &'a ModelRef,
-        artifact: &ModelVersion,
+        version: &ModelVersion,
         rank: Rank,
     ) -> Option<&'a ModelRef> {
         let (seed, behind) = self.backlog.behind(self.state, model)?;
         self.ready(seed)?;
-        let download = self.queued(model, artifact, seed, rank, true);
+        let download = self.queued(model, version, seed, rank, true);
         let has_slot = self.slots.has_slot(seed, &download);
         has_slot.then(|| self.first_unawaited(behind))?
     }
 
     /// Whether a live node has every byte of the sealed model, even if the state does not know that yet.
-    pub(super) fn has_holder(&self, model: &ModelRef, artifact: &ModelVersion) -> bool {
+    pub(super) fn has_holder(&self, model: &ModelRef, version: &ModelVersion) -> bool {
         let mut sessions = self.observed.sessions.iter();
-        self.state.is_available(artifact)
-            || (artifact.seal.is_some()
+        self.state.is_available(version)
+            || (version.seal.is_some()
                 && sessions.any(|(id, session)| {
-                    session.has_every_byte(model, artifact)
+                    session.has_every_byte(model, version)
                         && self.ready(id).is_some()
                         && !self.state.is_deleting(model, id)
                 }))
@@ -117,7 +117,7 @@ impl<'a> Round<'a> {
     pub(super) fn possible_downloads(
         &self,
         model: &'a ModelRef,
-        artifact: &ModelVersion,
+        version: &ModelVersion,
         rank: Rank,
     ) -> impl Iterator<Item = (&'a JobId, &'a Job)> {
         self.state.live_jobs_of(model).filter(move |(id, job)| {
@@ -128,7 +128,7 @@ impl<'a> Round<'a> {
                 && self.state.source_paused_until_ms(id) <= self.now_ms
                 && self
                     .slots
-                    .admits(seed, &self.queued(model, artifact, seed, rank, true))
+                    .admits(seed, &self.queued(model, version, seed, rank, true))
         })
     }
 
@@ -137,28 +137,28 @@ impl<'a> Round<'a> {
     fn start_download(
         &mut self,
         model: &'a ModelRef,
-        artifact: &ModelVersion,
+        version: &ModelVersion,
         rank: Rank,
     ) -> Option<&'a NodeId> {
-        if artifact.seal.is_some() && self.awaits_inventories() {
+        if version.seal.is_some() && self.awaits_inventories() {
             return None;
         }
         let (id, job) = self
-            .possible_downloads(model, artifact, rank)
+            .possible_downloads(model, version, rank)
             .min_by_key(|&(id, job)| (self.state.download_order(id), self.ranks.of_download(job), id))?;
-        let placement = artifact.placements.get(&job.seed);
+        let placement = version.placements.get(&job.seed);
         if placement.is_some_and(|placement| placement.not_before_ms > self.now_ms) {
             return None;
         }
         let seed = self.start(
             &job.seed,
-            self.queued(model, artifact, &job.seed, rank, true),
-            artifact,
+            self.queued(model, version, &job.seed, rank, true),
+            version,
         )?;
         self.propose(Mutation::AuthoriseAcquire {
             model: model.clone(),
-            generation: artifact.generation,
-            attempt: artifact.attempts + 1,
+            generation: version.generation,
+            attempt: version.attempts + 1,
             node: seed.node,
             incarnation: seed.incarnation,
             job: id.clone(),
@@ -168,8 +168,8 @@ impl<'a> Round<'a> {
     }
 
     /// Whether a replication on the target is due, if it gets a slot and space.
-    fn may_replicate(&self, model: &ModelRef, artifact: &ModelVersion, node: &NodeId) -> bool {
-        let is_due = artifact.placements.get(node).is_none_or(|placement| {
+    fn may_replicate(&self, model: &ModelRef, version: &ModelVersion, node: &NodeId) -> bool {
+        let is_due = version.placements.get(node).is_none_or(|placement| {
             !matches!(
                 placement.state,
                 PlacementState::Acquiring | PlacementState::Staged
@@ -180,14 +180,14 @@ impl<'a> Round<'a> {
             && self.ready(node).is_some_and(|(_, session)| {
                 let held = session.holdings.get(model);
                 // A published copy needs no replication: `reconcile_inventories` records it as staged.
-                !held.is_some_and(|held| held.state == HeldState::Staged && holds_sealed(artifact, held))
+                !held.is_some_and(|held| held.state == HeldState::Staged && holds_sealed(version, held))
             })
     }
 
     fn queued(
         &self,
         model: &'a ModelRef,
-        artifact: &ModelVersion,
+        version: &ModelVersion,
         node: &NodeId,
         rank: Rank,
         is_download: bool,
@@ -195,14 +195,14 @@ impl<'a> Round<'a> {
         Transfer {
             model,
             rank,
-            needs_slot: !self.observed.sessions[node].has_every_byte(model, artifact),
+            needs_slot: !self.observed.sessions[node].has_every_byte(model, version),
             is_download,
             can_yield: false,
             is_new: true,
             is_paused: false,
             is_supplied: true,
             needs_space: false,
-            unreported_bytes: artifact.total_size_bytes,
+            unreported_bytes: version.total_size_bytes,
         }
     }
 
@@ -211,12 +211,12 @@ impl<'a> Round<'a> {
         &mut self,
         node: &'a NodeId,
         transfer: Transfer<'a>,
-        artifact: &ModelVersion,
+        version: &ModelVersion,
     ) -> Option<ReplicateTo> {
         if !self.slots.admits(node, &transfer) {
             return None;
         }
-        let reserve_bytes = self.reserve(node, &transfer, artifact)?;
+        let reserve_bytes = self.reserve(node, &transfer, version)?;
         self.slots.add(node, transfer);
         Some(ReplicateTo {
             node: node.clone(),

@@ -62,8 +62,8 @@ impl Backlog {
 
 /// The seed in whose queue the version belongs, and its rank there.
 fn position<'a>(state: &'a State, model: &ModelRef) -> Option<(&'a NodeId, Rank)> {
-    let (artifact, mut jobs) = (state.artifact(model)?, state.live_jobs_of(model));
+    let (version, mut jobs) = (state.model_version(model)?, state.live_jobs_of(model));
     let (_, job) = jobs.next()?;
-    (jobs.next().is_none() && artifact.seal.is_none() && artifact.placements.is_empty())
+    (jobs.next().is_none() && version.seal.is_none() && version.placements.is_empty())
         .then(|| (&job.seed, Ranks::default().of_download(job)))
 }

@@ -18,17 +18,17 @@ impl<'a> Round<'a> {
     pub(super) fn assign_tasks(&mut self, graphs: &mut BTreeMap<ModelRef, Graph>) {
         let mut earlier = std::mem::take(graphs);
         for model in self.running_models() {
-            let Some(artifact) = self.state.artifact(model) else {
+            let Some(version) = self.state.model_version(model) else {
                 continue;
             };
             // A model without a running transfer needs no peer graph.
             let acquiring = |p: &Placement| p.state == PlacementState::Acquiring;
-            if !artifact.placements.values().any(acquiring) {
+            if !version.placements.values().any(acquiring) {
                 continue;
             }
             let graph = earlier.remove(model).unwrap_or_default();
             let graph = graphs.entry(model.clone()).or_insert(graph);
-            let mut candidates = Candidates::new(self.state, self.observed, model, artifact, graph);
+            let mut candidates = Candidates::new(self.state, self.observed, model, version, graph);
             candidates.bypass_yielding_relays(
                 |node| {
                     let mut transfers = self.slots.on(node).iter();
@@ -36,17 +36,17 @@ impl<'a> Round<'a> {
                 },
                 |node| self.observed.yielded_ms(model, node, self.now_ms).is_some(),
             );
-            for (id, placement) in &artifact.placements {
+            for (id, placement) in &version.placements {
                 if !acquiring(placement) {
                     continue;
                 }
                 let Some((_, session)) = self.ready(id) else {
                     continue;
                 };
-                for body in self.missing_messages(model, artifact, id, placement, session, &candidates) {
+                for body in self.missing_messages(model, version, id, placement, session, &candidates) {
                     let order = Order {
                         model: model.clone(),
-                        generation: artifact.generation,
+                        generation: version.generation,
                         fence: placement.fence,
                         body,
                     };
@@ -62,7 +62,7 @@ impl<'a> Round<'a> {
         let mut models: BTreeSet<_> = self.backlog.unqueued().collect();
         for (id, active) in self.active.iter() {
             models.extend(active.iter().filter(|m| {
-                let placement = self.state.artifact(m).and_then(|a| a.placements.get(id));
+                let placement = self.state.model_version(m).and_then(|a| a.placements.get(id));
                 placement.is_some_and(|p| p.state == PlacementState::Acquiring)
             }));
         }
@@ -73,7 +73,7 @@ impl<'a> Round<'a> {
     fn missing_messages(
         &self,
         model: &ModelRef,
-        artifact: &ModelVersion,
+        version: &ModelVersion,
         id: &NodeId,
         placement: &Placement,
         session: &Session,
@@ -90,15 +90,15 @@ impl<'a> Round<'a> {
                 });
                 match sources.filter(|sources| self.state.blob(sources).is_some()) {
                     Some(sources) => bodies.push(OrderBody::Acquire(download_payload(
-                        artifact,
+                        version,
                         sources,
                         placement.fence,
                     ))),
-                    None if placement.whole => bodies.push(self.replication(artifact, id, candidates)),
+                    None if placement.whole => bodies.push(self.replication(version, id, candidates)),
                     None => {}
                 }
             }
-            (TaskKind::Replicate, None) => bodies.push(self.replication(artifact, id, candidates)),
+            (TaskKind::Replicate, None) => bodies.push(self.replication(version, id, candidates)),
             (TaskKind::Replicate, Some(sent)) if sent.running.is_some() => {
                 let extra = session
                     .routes
@@ -119,19 +119,19 @@ impl<'a> Round<'a> {
             _ => sent.and_then(|s| s.seal),
         };
         let may_publish = placement.kind == TaskKind::Replicate || placement.whole;
-        if let Some(seal) = artifact.seal.filter(|s| may_publish && known_seal != Some(*s)) {
+        if let Some(seal) = version.seal.filter(|s| may_publish && known_seal != Some(*s)) {
             bodies.push(OrderBody::Sealed { seal });
         }
         bodies
     }
 
-    fn replication(&self, artifact: &ModelVersion, id: &NodeId, candidates: &Candidates<'_>) -> OrderBody {
+    fn replication(&self, version: &ModelVersion, id: &NodeId, candidates: &Candidates<'_>) -> OrderBody {
         OrderBody::Replicate {
-            manifest: artifact.manifest,
-            block_size_bytes: artifact.block_size_bytes,
-            algorithm: artifact.algorithm,
+            manifest: version.manifest,
+            block_size_bytes: version.block_size_bytes,
+            algorithm: version.algorithm,
             peers: candidates.list(id, None, None).unwrap_or_default(),
-            seal: artifact.seal,
+            seal: version.seal,
         }
     }
 
@@ -141,9 +141,9 @@ impl<'a> Round<'a> {
             let session = &self.observed.sessions[id];
             for model in models {
                 if let Some((fence, body)) = self.revocation(id, session, model) {
-                    let generation = match (session.holdings.get(model), self.state.artifact(model)) {
+                    let generation = match (session.holdings.get(model), self.state.model_version(model)) {
                         (Some(held), _) => held.generation,
-                        (None, Some(artifact)) => artifact.generation,
+                        (None, Some(version)) => version.generation,
                         (None, None) => 0,
                     };
                     let order = Order {
@@ -159,8 +159,8 @@ impl<'a> Round<'a> {
     }
 
     fn revocation(&self, id: &NodeId, session: &Session, model: &ModelRef) -> Option<(Fence, OrderBody)> {
-        let artifact = self.state.artifact(model);
-        let placement = artifact
+        let version = self.state.model_version(model);
+        let placement = version
             .and_then(|a| a.placements.get(id))
             .filter(|p| p.incarnation == session.incarnation);
         if placement.is_some_and(|p| matches!(p.state, PlacementState::Acquiring | PlacementState::Staged)) {
@@ -174,7 +174,7 @@ impl<'a> Round<'a> {
         let known = placement.map(|p| p.fence);
         if let Some(held) = held
             && !sent.is_some_and(|s| s.deleted)
-            && self.is_expired(session, model, artifact, held.generation)
+            && self.is_expired(session, model, version, held.generation)
         {
             let reason = "no job has wanted it for the time that staging is kept".to_owned();
             let fence = [Some(held.fence), known, sent.map(|s| s.fence)]
@@ -199,12 +199,12 @@ impl<'a> Round<'a> {
         &self,
         session: &Session,
         model: &ModelRef,
-        artifact: Option<&ModelVersion>,
+        version: Option<&ModelVersion>,
         generation: u64,
     ) -> bool {
-        let since_ms = match artifact.filter(|a| a.generation == generation) {
+        let since_ms = match version.filter(|a| a.generation == generation) {
             Some(_) if self.state.live_jobs_of(model).next().is_some() => return false,
-            Some(artifact) => artifact.unwanted_since_ms,
+            Some(version) => version.unwanted_since_ms,
             // The model was forgotten or replaced at an unknown time.
             None => None,
         };

@@ -94,10 +94,10 @@ impl<'a> Round<'a> {
                 continue;
             }
             for model in models {
-                let Some(artifact) = self.state.artifact(model) else {
+                let Some(version) = self.state.model_version(model) else {
                     continue;
                 };
-                if let Some(loss) = self.loss(id, session, model, artifact) {
+                if let Some(loss) = self.loss(id, session, model, version) {
                     self.propose(loss);
                 }
             }
@@ -105,18 +105,18 @@ impl<'a> Round<'a> {
                 .iter()
                 .filter_map(|model| session.holdings.get_key_value(model))
             {
-                let Some(artifact) = self.state.artifact(model) else {
+                let Some(version) = self.state.model_version(model) else {
                     continue;
                 };
                 // A task that was assigned in this session sends its own report.
-                let staged = artifact.placements.get(id).is_some_and(|p| {
+                let staged = version.placements.get(id).is_some_and(|p| {
                     let reports = || session.sent.get(model).is_some_and(|sent| sent.fence == p.fence);
                     p.state == PlacementState::Staged || (p.state == PlacementState::Acquiring && reports())
                 });
                 if let Some(seal) = held.seal
                     && held.state == HeldState::Staged
                     && (!staged || self.state.has_moved(model, id, &held.local_path))
-                    && holds_sealed(artifact, held)
+                    && holds_sealed(version, held)
                     && !self.state.is_deleting(model, id)
                     && let Some(report) = self.state.report_id(model, id)
                 {
@@ -135,9 +135,9 @@ impl<'a> Round<'a> {
         id: &NodeId,
         session: &Session,
         model: &ModelRef,
-        artifact: &ModelVersion,
+        version: &ModelVersion,
     ) -> Option<Mutation> {
-        let placement = artifact.placements.get(id)?;
+        let placement = version.placements.get(id)?;
         if placement.state != PlacementState::Staged && !placement.whole {
             return None;
         }
@@ -153,10 +153,10 @@ impl<'a> Round<'a> {
             }
             None => session.inventory_complete,
             Some(held) if held.state == HeldState::Staged => {
-                session.inventory_complete && holds_other_content(artifact, held)
+                session.inventory_complete && holds_other_content(version, held)
             }
-            Some(held) if held.generation != artifact.generation => {
-                session.inventory_complete && !holds_sealed(artifact, held)
+            Some(held) if held.generation != version.generation => {
+                session.inventory_complete && !holds_sealed(version, held)
             }
             // A seed has restarted before it published. Its task is assigned again, and fetches whatever is missing.
             Some(held) if held.rehashing && placement.state == PlacementState::Acquiring => false,
@@ -167,7 +167,7 @@ impl<'a> Round<'a> {
                 let may_be_late = placement.state == PlacementState::Staged
                     || (placement.state == PlacementState::Acquiring && placement.kind == TaskKind::Acquire);
                 // A copy is also reported as partial while it is closed or being reread, so compare the bytes.
-                let lacks_blocks = !held.rehashing && held.verified_bytes < artifact.total_size_bytes;
+                let lacks_blocks = !held.rehashing && held.verified_bytes < version.total_size_bytes;
                 held.state == HeldState::Partial && (held.from_inventory || (lacks_blocks && !may_be_late))
             }
         };

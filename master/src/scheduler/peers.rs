@@ -59,17 +59,17 @@ pub(super) struct Candidates<'a> {
 }
 
 /// Whether the reported copy has every byte of the sealed model.
-pub(crate) fn holds_sealed(artifact: &ModelVersion, held: &Held) -> bool {
+pub(crate) fn holds_sealed(version: &ModelVersion, held: &Held) -> bool {
     held.state >= HeldState::Whole
-        && held.manifest == artifact.manifest
-        && artifact.seal.is_some()
-        && held.seal == artifact.seal
+        && held.manifest == version.manifest
+        && version.seal.is_some()
+        && held.seal == version.seal
 }
 
 /// Whether the node's copy is of other content that had the same name, before a deletion or a restore.
-pub(crate) fn holds_other_content(artifact: &ModelVersion, held: &Held) -> bool {
-    let other_seal = held.seal.zip(artifact.seal).is_some_and(|(a, b)| a != b);
-    held.manifest != artifact.manifest || (held.state == HeldState::Staged && other_seal)
+pub(crate) fn holds_other_content(version: &ModelVersion, held: &Held) -> bool {
+    let other_seal = held.seal.zip(version.seal).is_some_and(|(a, b)| a != b);
+    held.manifest != version.manifest || (held.state == HeldState::Staged && other_seal)
 }
 
 impl<'a> Candidates<'a> {
@@ -78,7 +78,7 @@ impl<'a> Candidates<'a> {
         state: &State,
         observed: &Observed,
         model: &ModelRef,
-        artifact: &ModelVersion,
+        version: &ModelVersion,
         graph: &'a mut Graph,
     ) -> Self {
         // A node that has yielded its slot keeps serving its blocks.
@@ -92,12 +92,12 @@ impl<'a> Candidates<'a> {
                 && placement.kind == TaskKind::Replicate
                 && placement.last_error.is_none()
                 && held.is_some_and(|held| {
-                    held.generation == artifact.generation && held.manifest == artifact.manifest
+                    held.generation == version.generation && held.manifest == version.manifest
                 })
                 && state.live_job_for(model, id).is_some()
         };
         let mut roles = BTreeMap::new();
-        for (id, placement) in &artifact.placements {
+        for (id, placement) in &version.placements {
             let runs = placement.state == PlacementState::Acquiring;
             let seed = placement.kind == TaskKind::Acquire && runs;
             let role = match (seed, state.is_holder(id, placement)) {
@@ -109,7 +109,7 @@ impl<'a> Candidates<'a> {
             roles.insert(id, role);
         }
         for (id, session) in &observed.sessions {
-            if session.has_every_byte(model, artifact) {
+            if session.has_every_byte(model, version) {
                 roles
                     .entry(id)
                     .and_modify(|r| *r = (*r).min(Role::Holder))
@@ -132,7 +132,7 @@ impl<'a> Candidates<'a> {
             // This lifts the penalty of a holder that sent a corrupt block and is now repairing its copy from the
             // source.
             let downloads_again = |p: &&Placement| p.kind == TaskKind::Acquire && p.fence.attempt > 1;
-            if let Some(placement) = artifact.placements.get(id).filter(downloads_again) {
+            if let Some(placement) = version.placements.get(id).filter(downloads_again) {
                 peer.labels
                     .insert("download".into(), placement.fence.attempt.to_string());
             }
@@ -148,7 +148,7 @@ impl<'a> Candidates<'a> {
         let members = peers.iter().map(|peer| {
             // A seed keeps its position after its download, so that its neighbors need not change.
             let has_downloaded = |p: &Placement| p.kind == TaskKind::Acquire;
-            let seed = peer.seed || artifact.placements.get(&peer.node).is_some_and(has_downloaded);
+            let seed = peer.seed || version.placements.get(&peer.node).is_some_and(has_downloaded);
             (hash_id(&peer.node.0), Location::of(&peer.labels), seed)
         });
         let mut members = Vec::from_iter(members);

@@ -171,9 +171,9 @@ impl<'a> Ranks<'a> {
 
 fn is_only_on_draining_nodes(state: &State, model: &ModelRef) -> bool {
     let placements = state
-        .artifact(model)
+        .model_version(model)
         .into_iter()
-        .flat_map(|artifact| &artifact.placements);
+        .flat_map(|version| &version.placements);
     let mut holders = placements
         .filter(|(node, placement)| state.is_holder(node, placement))
         .peekable();

@@ -69,15 +69,15 @@ impl<'a> TransferSlots<'a> {
         now_ms: u64,
     ) -> Self {
         let mut transfers = BTreeMap::<_, Vec<_>>::new();
-        for (model, artifact) in models.filter_map(|it| Some((it, state.artifact(it)?))) {
-            let (mut targets, extra_seeds) = (None, extra_seeds(state, artifact).unwrap_or_default());
-            let seed = artifact
+        for (model, version) in models.filter_map(|it| Some((it, state.model_version(it)?))) {
+            let (mut targets, extra_seeds) = (None, extra_seeds(state, version).unwrap_or_default());
+            let seed = version
                 .acquiring
                 .as_ref()
                 .and_then(|seed| observed.timer(model, seed));
-            let is_available = state.is_available(artifact);
-            let is_supplied = is_available || artifact.acquiring.is_some();
-            for (node, placement) in &artifact.placements {
+            let is_available = state.is_available(version);
+            let is_supplied = is_available || version.acquiring.is_some();
+            for (node, placement) in &version.placements {
                 let is_running = placement.state == PlacementState::Acquiring;
                 let has_begun = is_running || (placement.failures > 0 && state.is_under_way(model, node));
                 let Some(session) = has_begun.then(|| observed.sessions.get(node)).flatten() else {
@@ -97,7 +97,7 @@ impl<'a> TransferSlots<'a> {
                     .get(model)
                     .filter(|sent| sent.fence == placement.fence);
                 let timer = sent.map(|sent| &sent.standstill);
-                let is_fetching = is_running && !placement.whole && !session.has_every_byte(model, artifact);
+                let is_fetching = is_running && !placement.whole && !session.has_every_byte(model, version);
                 let is_known = placement.authorised_ms >= session.opened_ms
                     || now_ms >= session.opened_ms + RECONNECT_MS;
                 let is_repair = session.summary.damaged.contains_key(model);
@@ -120,7 +120,7 @@ impl<'a> TransferSlots<'a> {
                     is_paused: can_yield && timer.is_some_and(|it| it.has_long_pause(now_ms)),
                     is_supplied,
                     needs_space: is_fetching && !is_blocked && !session.holdings.contains_key(model),
-                    unreported_bytes: if is_recent { artifact.total_size_bytes } else { 0 },
+                    unreported_bytes: if is_recent { version.total_size_bytes } else { 0 },
                 });
             }
         }
@@ -269,17 +269,17 @@ fn can_resume(state: &State, download: &Placement, timer: Option<&StallTimer>) -
 }
 
 /// The nodes that may be reading a share of the running download.
-fn extra_seeds<'a>(state: &'a State, artifact: &ModelVersion) -> Option<&'a [NodeId]> {
-    let download = artifact.placements.get(artifact.acquiring.as_ref()?)?;
+fn extra_seeds<'a>(state: &'a State, version: &ModelVersion) -> Option<&'a [NodeId]> {
+    let download = version.placements.get(version.acquiring.as_ref()?)?;
     let options = state.job_options(download.job.as_ref()?)?;
     (options.extra_seeds > 0).then_some(&options.spare_seeds)
 }
 
 impl Session {
-    pub(super) fn has_every_byte(&self, model: &ModelRef, artifact: &ModelVersion) -> bool {
+    pub(super) fn has_every_byte(&self, model: &ModelRef, version: &ModelVersion) -> bool {
         self.holdings
             .get(model)
-            .is_some_and(|held| holds_sealed(artifact, held))
+            .is_some_and(|held| holds_sealed(version, held))
     }
 }
 
@@ -295,8 +295,8 @@ impl Observed {
     pub fn transfers(&self, state: &State, node: &NodeId) -> Option<Transfers> {
         let most = self.max_transfers(state, node)?;
         let lacks_bytes = |model: &&ModelRef| {
-            let artifact = state.artifact(model);
-            artifact.is_some_and(|artifact| !self.sessions[node].has_every_byte(model, artifact))
+            let version = state.model_version(model);
+            version.is_some_and(|version| !self.sessions[node].has_every_byte(model, version))
         };
         let running = state.under_way_on(node).filter(lacks_bytes).count();
         Some(Transfers { most, running })

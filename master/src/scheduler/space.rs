@@ -24,7 +24,7 @@ impl<'a> Round<'a> {
         &mut self,
         id: &'a NodeId,
         transfer: &Transfer<'_>,
-        artifact: &ModelVersion,
+        version: &ModelVersion,
     ) -> Option<u64> {
         let ((node, session), state) = (self.ready(id)?, self.state);
         let claims = self.space.entry(id).or_insert_with(|| Claims {
@@ -39,12 +39,11 @@ impl<'a> Round<'a> {
         });
         // A partial copy is preallocated, so it needs no more space.
         let held = session.holdings.get(transfer.model);
-        if held
-            .is_some_and(|held| held.generation == artifact.generation && held.manifest == artifact.manifest)
+        if held.is_some_and(|held| held.generation == version.generation && held.manifest == version.manifest)
         {
             return Some(0);
         }
-        let (bytes, level) = (artifact.total_size_bytes, Some(transfer.rank.level()));
+        let (bytes, level) = (version.total_size_bytes, Some(transfer.rank.level()));
         if let Some(space) = session.summary.space.filter(|_| claims.level > level) {
             let sizes = state.live_jobs_on(id).map(|(_, job)| job.total_size_bytes);
             if *claims

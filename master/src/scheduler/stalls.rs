@@ -192,10 +192,10 @@ impl<'a> Round<'a> {
                 continue;
             };
             for (model, sent) in session.sent.iter().filter(|(_, sent)| sent.running.is_some()) {
-                let Some(artifact) = state.artifact(model) else {
+                let Some(version) = state.model_version(model) else {
                     continue;
                 };
-                let placement = artifact.placements.get(id);
+                let placement = version.placements.get(id);
                 let Some(placement) =
                     placement.filter(|p| p.state == PlacementState::Acquiring && p.fence == sent.fence)
                 else {
@@ -207,10 +207,10 @@ impl<'a> Round<'a> {
                 let is_to_blame = || {
                     placement.kind == TaskKind::Acquire
                         || (sent.seal.is_some()
-                            && sent.seal == artifact.seal
-                            && self.has_holder(model, artifact)
+                            && sent.seal == version.seal
+                            && self.has_holder(model, version)
                             && (route.is_some_and(|route| route.unreachable.len() >= sent.peers.len())
-                                || !self.may_await_relay(model, artifact, timer)))
+                                || !self.may_await_relay(model, version, timer)))
                 };
                 if limit_ms > 0
                     && timer.has_expired(limit_ms, observed.leader_since_ms, self.now_ms)
@@ -220,7 +220,7 @@ impl<'a> Round<'a> {
                     let held = session.holdings.get(model).map_or(0, |held| held.verified_bytes);
                     let verified_bytes = timer.verified_bytes.max(held);
                     let (obstacle, total) =
-                        (route.and_then(|route| route.obstacle), artifact.total_size_bytes);
+                        (route.and_then(|route| route.obstacle), version.total_size_bytes);
                     self.propose(Mutation::ReportFailed {
                         report,
                         failure: Failure {
@@ -239,7 +239,7 @@ impl<'a> Round<'a> {
                         source_pause_ms: timer.source_pause_ms(self.now_ms),
                     });
                 } else if timer.is_source_stalled(observed.leader_since_ms, self.now_ms)
-                    && self.has_other_supply(model, artifact, (id, placement), timer)
+                    && self.has_other_supply(model, version, (id, placement), timer)
                 {
                     self.stop(model, id, StopReason::SourceStalled);
                 }
@@ -249,8 +249,8 @@ impl<'a> Round<'a> {
 
     /// Whether the replication may be waiting for a relay: it lacks blocks from its peers, and some node has recently
     /// yielded to a higher rank instead of fetching them.
-    fn may_await_relay(&self, model: &ModelRef, artifact: &ModelVersion, timer: &StallTimer) -> bool {
-        let nodes = artifact.placements.keys();
+    fn may_await_relay(&self, model: &ModelRef, version: &ModelVersion, timer: &StallTimer) -> bool {
+        let nodes = version.placements.keys();
         let mut yields = nodes.filter_map(|node| self.observed.yielded_ms(model, node, self.now_ms));
         matches!(
             timer.reason(),
@@ -262,12 +262,12 @@ impl<'a> Round<'a> {
     fn has_other_supply(
         &self,
         model: &'a ModelRef,
-        artifact: &ModelVersion,
+        version: &ModelVersion,
         (seed, download): (&NodeId, &Placement),
         timer: &StallTimer,
     ) -> bool {
         let state = self.state;
-        if state.is_available(artifact) {
+        if state.is_available(version) {
             // Do not stop the download of an isolated network: it runs because its nodes cannot reach the holders.
             let mut warnings = state.live_jobs_of(model).flat_map(|(_, job)| &job.warnings);
             return download.sources.is_some() && !warnings.any(|it| it.is(WarningCode::NetworkDownload));
@@ -276,7 +276,7 @@ impl<'a> Round<'a> {
         let Some((rank, sources)) = rank.zip(download.sources) else {
             return false;
         };
-        self.possible_downloads(model, artifact, rank).any(|(id, job)| {
+        self.possible_downloads(model, version, rank).any(|(id, job)| {
             let is_other = match timer.source_pause_ms(self.now_ms) {
                 0 => job.sources != sources || job.seed != *seed,
                 _ => !state.share_pauses(&job.sources, &sources),

@@ -79,8 +79,8 @@ impl OrderSender {
         let state = self.ctx.consensus.state().state;
         // If the model was deleted or replaced, its scope is gone too, so send nothing.
         state
-            .artifact(&order.model)
-            .filter(|artifact| artifact.generation == order.generation)?;
+            .model_version(&order.model)
+            .filter(|version| version.generation == order.generation)?;
         let shared = || {
             self.share(order)
                 .and_then(|(sources, _)| state.source_scope(&order.model, &sources))
@@ -109,11 +109,11 @@ impl OrderSender {
     fn bases(&self, order: &Order) -> Vec<pb::ModelRef> {
         let (state, model) = (self.ctx.consensus.state(), &order.model);
         let starts_task = matches!(order.body, OrderBody::Acquire(_) | OrderBody::Replicate { .. });
-        let Some(artifact) = state.artifact(model).filter(|_| starts_task) else {
+        let Some(version) = state.model_version(model).filter(|_| starts_task) else {
             return Vec::new();
         };
         let bases = state.bases(
-            (model, artifact.total_size_bytes),
+            (model, version.total_size_bytes),
             state.named_base(model),
             &self.node,
         );
@@ -157,11 +157,11 @@ impl OrderSender {
         }
         let state = self.ctx.consensus.state();
         // Only the first download is split among seeds, not the extra downloads of isolated networks.
-        let artifact = state
-            .artifact(&order.model)
-            .filter(|artifact| !state.is_available(artifact))?;
-        let main = artifact.acquiring.as_ref()?;
-        let download = artifact.placements.get(main)?;
+        let version = state
+            .model_version(&order.model)
+            .filter(|version| !state.is_available(version))?;
+        let main = version.acquiring.as_ref()?;
+        let download = version.placements.get(main)?;
         let (id, sources) = download.job.as_ref().zip(download.sources)?;
         let (job, options) = state.job(id).zip(state.job_options(id))?;
         let extra = options

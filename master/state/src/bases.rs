@@ -25,10 +25,10 @@ impl State {
     ) -> Vec<&'a ModelRef> {
         let is_usable = |other: &&ModelRef| *other != model && self.is_staged(other, node);
         let mut versions = self.candidates(node, model);
-        versions.sort_by_cached_key(|&(other, artifact)| {
+        versions.sort_by_cached_key(|&(other, model_version)| {
             let record = self.data.names.records.get(&self.data.names.key(other));
             (
-                artifact.total_size_bytes.abs_diff(size_bytes) > size_bytes / SIMILAR_SIZE_DIVISOR,
+                model_version.total_size_bytes.abs_diff(size_bytes) > size_bytes / SIMILAR_SIZE_DIVISOR,
                 Reverse(record.map(|record| record.order)),
                 other,
             )
@@ -56,8 +56,8 @@ impl State {
     /// The model's other versions that are staged on `node`, in any order. Versions older than the [`LATEST_COMMITS`]
     /// are omitted if the newest ones give enough bases in the model's format.
     fn candidates<'a>(&'a self, node: &NodeId, model: &'a ModelRef) -> Vec<(&'a ModelRef, &'a ModelVersion)> {
-        let is_staged = |&(other, artifact): &(&ModelRef, &ModelVersion)| {
-            let copy = artifact.placements.get(node);
+        let is_staged = |&(other, version): &(&ModelRef, &ModelVersion)| {
+            let copy = version.placements.get(node);
             other != model && copy.is_some_and(|copy| copy.state == PlacementState::Staged)
         };
         let repository = self.data.names.repository(&model.model_id);
@@ -65,10 +65,10 @@ impl State {
         let latest = commits.rev().take(LATEST_COMMITS);
         let latest = latest.filter_map(|(_, target)| self.record(&repository, target));
         let latest = latest.flat_map(|record| &record.versions);
-        let latest = latest.filter_map(|other| Some((other, self.artifact(other)?)));
+        let latest = latest.filter_map(|other| Some((other, self.model_version(other)?)));
         let mut found = BTreeMap::from_iter(latest.filter(is_staged));
         if found.keys().filter(|other| other.format == model.format).count() < MAX_BASES {
-            found.extend(self.artifacts_of(&model.model_id).filter(is_staged));
+            found.extend(self.model_versions_of(&model.model_id).filter(is_staged));
         }
         Vec::from_iter(found)
     }

@@ -70,10 +70,10 @@ impl State {
         generation: u64,
         scope: &DeleteScope,
     ) -> Result<Deletion, Reply> {
-        let artifact = self.artifact(model).filter(|a| a.generation == generation);
-        let artifact = artifact.ok_or(Reply::ModelNotFound)?;
+        let version = self.model_version(model).filter(|a| a.generation == generation);
+        let version = version.ok_or(Reply::ModelNotFound)?;
         let mut nodes: Vec<_> = match scope {
-            DeleteScope::All => artifact.placements.keys().cloned().collect(),
+            DeleteScope::All => version.placements.keys().cloned().collect(),
             DeleteScope::Nodes(nodes) => nodes.clone(),
             DeleteScope::Evict { node, keeper } => {
                 if !self.other_copies(model, node).any(|other| other == keeper) {
@@ -85,7 +85,7 @@ impl State {
         };
         nodes.sort();
         nodes.dedup();
-        self.check_deletion(model, artifact, nodes, *scope == DeleteScope::All)
+        self.check_deletion(model, version, nodes, *scope == DeleteScope::All)
     }
 
     /// What evicting an expendable copy would do, or why it would be refused.
@@ -95,8 +95,8 @@ impl State {
         generation: u64,
         node: &NodeId,
     ) -> Result<Deletion, Reply> {
-        let artifact = self.artifact(model).filter(|a| a.generation == generation);
-        let artifact = artifact.ok_or(Reply::ModelNotFound)?;
+        let version = self.model_version(model).filter(|a| a.generation == generation);
+        let version = version.ok_or(Reply::ModelNotFound)?;
         if !self.is_expendable(model) {
             let detail = format!("{node} may have the last copy of {model}");
             return Err(Reply::ModelInUse { detail });
@@ -104,7 +104,7 @@ impl State {
         // The model's record stays until the node confirms, because the node keeps a copy that is in use.
         Ok(Deletion {
             frees_name: false,
-            ..self.check_deletion(model, artifact, vec![node.clone()], false)?
+            ..self.check_deletion(model, version, vec![node.clone()], false)?
         })
     }
 
@@ -112,7 +112,7 @@ impl State {
     fn check_deletion(
         &self,
         model: &ModelRef,
-        artifact: &ModelVersion,
+        version: &ModelVersion,
         nodes: Vec<NodeId>,
         all: bool,
     ) -> Result<Deletion, Reply> {
@@ -125,21 +125,21 @@ impl State {
             return Err(Reply::UnknownNodes(unknown));
         }
         let deleted = |node: &NodeId| nodes.binary_search(node).is_ok();
-        let supply_remains = match &artifact.acquiring {
+        let supply_remains = match &version.acquiring {
             // Downloads for other networks may still fail, so at least one node with a complete copy must remain too.
             Some(_)
                 if self.cluster_version() >= crate::history::versions::NETWORKS_CLUSTER_VERSION
-                    && self.is_available(artifact) =>
+                    && self.is_available(version) =>
             {
-                !artifact.downloaders().any(deleted) && !self.holders(artifact).all(deleted)
+                !version.downloaders().any(deleted) && !self.holders(version).all(deleted)
             }
-            Some(_) => !artifact.downloaders().any(deleted),
-            None => !self.holders(artifact).all(deleted),
+            Some(_) => !version.downloaders().any(deleted),
+            None => !self.holders(version).all(deleted),
         };
-        let mut frees_name = artifact.placements.keys().all(deleted);
+        let mut frees_name = version.placements.keys().all(deleted);
         // A failed copy is of no use to a pin, and may block the correct copy on that node.
         let failed = |node| {
-            artifact
+            version
                 .placements
                 .get(node)
                 .is_some_and(|p| p.state == PlacementState::Failed && !p.whole)

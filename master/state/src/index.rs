@@ -76,16 +76,16 @@ impl Index {
             index.add_job(id, &record.job);
         }
         for (model, record) in &data.models {
-            let artifact = &record.artifact;
-            index.refer(artifact.manifest);
-            for (node, placement) in &artifact.placements {
+            let version = &record.version;
+            index.refer(version.manifest);
+            for (node, placement) in &version.placements {
                 index.set_placement(model, node, placement.state);
                 index.set_reservation(model, node, placement.authorised_ms, placement.reserved_bytes);
                 if let Some(sources) = placement.sources {
                     index.refer(sources);
                 }
             }
-            index.set_unwanted(model, None, artifact);
+            index.set_unwanted(model, None, version);
             index.pushed.extend(record.is_pushed.then(|| model.clone()));
             index.set_payer(model, None, record.payer.as_ref());
             if let Some(origin) = &record.origin {
@@ -254,11 +254,11 @@ impl Index {
     }
 
     /// Updates `unwanted`. `before` is the model version's previous `unwanted_since_ms`.
-    pub(crate) fn set_unwanted(&mut self, model: &ModelRef, before: Option<u64>, artifact: &ModelVersion) {
+    pub(crate) fn set_unwanted(&mut self, model: &ModelRef, before: Option<u64>, version: &ModelVersion) {
         if let Some(at) = before {
             self.unwanted.remove(&(at, model.clone()));
         }
-        if let (Some(at), None) = (artifact.unwanted_since_ms, artifact.seal) {
+        if let (Some(at), None) = (version.unwanted_since_ms, version.seal) {
             self.unwanted.insert((at, model.clone()));
         }
     }

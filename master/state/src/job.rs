@@ -483,8 +483,8 @@ impl State {
     pub(crate) fn download_history(&self, create: &CreateJob, sources: Digest) -> (u64, u64) {
         // Most jobs are for a model that needs no download.
         if self
-            .artifact(&create.model)
-            .is_none_or(|artifact| self.is_available(artifact))
+            .model_version(&create.model)
+            .is_none_or(|version| self.is_available(version))
         {
             return (0, 0);
         }
@@ -590,8 +590,9 @@ impl State {
     /// that was deleted.
     pub fn original_seed(&self, model: &ModelRef) -> Option<&NodeId> {
         let seed = &self.origin(model)?.seed;
-        (self.node(seed)?.status == NodeStatus::Up && self.artifact(model)?.placements.contains_key(seed))
-            .then_some(seed)
+        (self.node(seed)?.status == NodeStatus::Up
+            && self.model_version(model)?.placements.contains_key(seed))
+        .then_some(seed)
     }
 
     /// A job for a model that the cluster already knows, using the sources it was downloaded from.
@@ -603,25 +604,25 @@ impl State {
         targets: Vec<NodeId>,
         now_ms: u64,
     ) -> Option<(Box<CreateJob>, JobOptions)> {
-        let artifact = self.artifact(model)?;
+        let version = self.model_version(model)?;
         let origin = self.origin(model);
         let create = CreateJob {
             job,
             request_digest,
             model: model.clone(),
-            manifest: BlobRef::Stored(artifact.manifest),
+            manifest: BlobRef::Stored(version.manifest),
             sources: match origin {
                 Some(origin) => BlobRef::Stored(origin.sources),
                 // A model that was staged before cluster version 3 has no recorded sources, so only peers can supply
                 // it.
                 None => BlobRef::Inline(
-                    Sources(vec![String::new(); artifact.files as usize])
+                    Sources(vec![String::new(); version.files as usize])
                         .encode()
                         .into(),
                 ),
             },
-            block_size_bytes: artifact.block_size_bytes,
-            algorithm: artifact.algorithm,
+            block_size_bytes: version.block_size_bytes,
+            algorithm: version.algorithm,
             seed: self.original_seed(model).or(targets.first())?.clone(),
             target_replica_count: targets.len() as u64,
             targets,
@@ -631,7 +632,7 @@ impl State {
             now_ms,
         };
         let options = JobOptions {
-            generation: Some(artifact.generation),
+            generation: Some(version.generation),
             ..JobOptions::default()
         };
         Some((Box::new(create), options))

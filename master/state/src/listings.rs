@@ -70,7 +70,7 @@ impl State {
             .flat_map(|record| &record.listings);
         all.filter(move |listing| {
             let version = || {
-                self.artifact(&listing.model)
+                self.model_version(&listing.model)
                     .filter(|it| it.manifest == listing.manifest)
             };
             listing.request.key == key && version().is_some_and(|version| self.is_available(version))

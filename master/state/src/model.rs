@@ -13,7 +13,7 @@ use std::{cmp::Reverse, collections::BTreeMap};
 record! {
     /// All that is stored about a model version.
     pub(crate) struct ModelRecord {
-        1 => artifact: ModelVersion,
+        1 => version: ModelVersion,
         default {
             2 => origin: Option<Origin>,
             3 => provenance: Option<Provenance>,
@@ -136,27 +136,33 @@ impl State {
 
     /// Whether `local_path` differs from the recorded path of the node's staged copy, as after its store has moved.
     pub fn has_moved(&self, model: &ModelRef, node: &NodeId, local_path: &str) -> bool {
-        let recorded = || self.artifact(model)?.placements.get(node)?.local_path.as_deref();
+        let recorded = || {
+            self.model_version(model)?
+                .placements
+                .get(node)?
+                .local_path
+                .as_deref()
+        };
         self.has_reloads()
             && !local_path.is_empty()
             && recorded().is_some_and(|recorded| recorded != local_path)
     }
 
     /// The model version with this name.
-    pub fn artifact(&self, model: &ModelRef) -> Option<&ModelVersion> {
-        self.data.models.get(model).map(|record| &record.artifact)
+    pub fn model_version(&self, model: &ModelRef) -> Option<&ModelVersion> {
+        self.data.models.get(model).map(|record| &record.version)
     }
 
     /// All model versions, by name.
-    pub fn artifacts(&self) -> impl Iterator<Item = (&ModelRef, &ModelVersion)> {
+    pub fn model_versions(&self) -> impl Iterator<Item = (&ModelRef, &ModelVersion)> {
         self.data
             .models
             .iter()
-            .map(|(model, record)| (model, &record.artifact))
+            .map(|(model, record)| (model, &record.version))
     }
 
     /// The versions with exactly this id.
-    pub(crate) fn artifacts_of<'a>(
+    pub(crate) fn model_versions_of<'a>(
         &'a self,
         id: &'a str,
     ) -> impl Iterator<Item = (&'a ModelRef, &'a ModelVersion)> {
@@ -171,14 +177,14 @@ impl State {
             .data
             .models
             .range(first..)
-            .map(|(model, record)| (model, &record.artifact));
+            .map(|(model, record)| (model, &record.version));
         later.take_while(move |(model, _)| model.model_id == id)
     }
 
     /// Whether the model has a committed root digest.
     pub fn is_sealed(&self, model: &ModelRef) -> bool {
-        self.artifact(model)
-            .is_some_and(|artifact| artifact.seal.is_some())
+        self.model_version(model)
+            .is_some_and(|version| version.seal.is_some())
     }
 
     /// Whether the model's files have the extra digests in its manifest. `None` unless a download has checked that.
@@ -209,8 +215,8 @@ impl State {
 
     /// The next fencing token of every model, known or not, is above this.
     pub fn attempt_floor(&self) -> u64 {
-        self.artifacts()
-            .map(|(_, artifact)| artifact.attempts)
+        self.model_versions()
+            .map(|(_, version)| version.attempts)
             .fold(self.data.floor_attempt, u64::min)
     }
 
@@ -265,7 +271,7 @@ impl State {
     pub fn download_scope(&self, model: &ModelRef) -> Option<&Scope> {
         let record = self.data.models.get(model);
         let record =
-            record.filter(|record| record.artifact.seal.is_none() && !record.source_scopes.is_empty())?;
+            record.filter(|record| record.version.seal.is_none() && !record.source_scopes.is_empty())?;
         let origin = record.origin.iter().map(|origin| &origin.sources);
         let mut in_use = self
             .live_jobs_of(model)
@@ -302,7 +308,7 @@ impl State {
     pub fn is_pruned(&self, model: &ModelRef) -> bool {
         self.data.models.get(model).is_some_and(|record| {
             let is_latest = |prune: Prune| record.requested_ms <= Some(prune.unused_since_ms);
-            record.prune.is_some_and(is_latest) && record.artifact.placements.is_empty()
+            record.prune.is_some_and(is_latest) && record.version.placements.is_empty()
         })
     }
 
@@ -360,7 +366,7 @@ impl State {
         let mut copies =
             Vec::from_iter(others.filter_map(|other| Some((other, location(other).filter(is_same)?))));
         copies.sort_by_cached_key(|(other, _)| {
-            Reverse(self.data.models[*other].artifact.placements[node].authorised_ms)
+            Reverse(self.data.models[*other].version.placements[node].authorised_ms)
         });
         copies
     }
@@ -369,7 +375,7 @@ impl State {
     /// that it finished.
     pub fn unfinished_downloader<'a>(&'a self, model: &'a ModelRef) -> Option<&'a NodeId> {
         let unsealed = self
-            .artifacts_of(&model.model_id)
+            .model_versions_of(&model.model_id)
             .filter(|(_, version)| version.seal.is_none());
         let placements = unsealed.flat_map(|(_, version)| &version.placements);
         let ended = placements
@@ -391,7 +397,9 @@ impl State {
 
     /// The protected models that were once staged, of which no intact copy is left and that nothing will fetch again.
     pub fn lost_models(&self) -> impl Iterator<Item = &ModelRef> {
-        let sealed = self.artifacts().filter(|(_, artifact)| artifact.seal.is_some());
+        let sealed = self
+            .model_versions()
+            .filter(|(_, version)| version.seal.is_some());
         let models = sealed.map(|(model, _)| model);
         models.filter(|model| self.can_forget(model) && !self.is_expendable(model))
     }
@@ -401,14 +409,14 @@ impl State {
         self.has_placement()
             && self.pin_conflict(model, manifest, None).is_none()
             && self
-                .artifact(model)
-                .is_none_or(|artifact| self.content_conflict(model, artifact).is_none())
+                .model_version(model)
+                .is_none_or(|version| self.content_conflict(model, version).is_none())
     }
 
     /// Whether no job, pin, copy or pending deletion refers to the model.
     pub fn can_forget(&self, model: &ModelRef) -> bool {
         let mut placements = self
-            .artifact(model)
+            .model_version(model)
             .into_iter()
             .flat_map(|a| a.placements.values());
         !placements.any(|placement| placement.whole)
@@ -418,17 +426,17 @@ impl State {
     }
 
     /// Why different content under this name is refused. `None` if it may replace the old content.
-    pub(crate) fn content_conflict(&self, model: &ModelRef, artifact: &ModelVersion) -> Option<String> {
-        if artifact.seal.is_some() {
+    pub(crate) fn content_conflict(&self, model: &ModelRef, version: &ModelVersion) -> Option<String> {
+        if version.seal.is_some() {
             return Some(format!(
                 "{model} is sealed with other content (manifest {}); use another revision, or delete the model first",
-                artifact.manifest
+                version.manifest
             ));
         }
         let (job, _) = self.live_jobs_of(model).next()?;
         Some(format!(
             "job {job} is distributing {model} with other content (manifest {}); wait for it or cancel it",
-            artifact.manifest
+            version.manifest
         ))
     }
 }

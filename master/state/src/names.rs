@@ -301,14 +301,14 @@ impl State {
         }
         // A version from before cluster version 5 has no record, and its id may be spelled in any way.
         let mut last = ("", false);
-        for (model, artifact) in self.artifacts() {
+        for (model, version) in self.model_versions() {
             if last.0 != model.model_id {
                 let is_changed =
                     |state: &Self| changed.contains(&state.data.names.repository(&model.model_id));
                 last = (&model.model_id, is_changed(self) || is_changed(earlier));
             }
             if last.1 {
-                nodes.extend(artifact.placements.keys());
+                nodes.extend(version.placements.keys());
             }
         }
         nodes

@@ -191,8 +191,8 @@ impl State {
         let Some(record) = self.node(node) else { return 0 };
         let is_download = |model: &&ModelRef| {
             let placement = self
-                .artifact(model)
-                .and_then(|artifact| artifact.placements.get(node));
+                .model_version(model)
+                .and_then(|version| version.placements.get(node));
             placement.is_some_and(|p| p.incarnation == record.incarnation && p.is_downloading())
         };
         self.unstaged_on(node).filter(is_download).count()
@@ -204,7 +204,7 @@ impl State {
         let waited_for = self.live_jobs_on(node).any(|(_, job)| job.waits_for(node));
         waited_for
             || self.models_on(node).any(|model| {
-                let placement = self.artifact(model).and_then(|a| a.placements.get(node));
+                let placement = self.model_version(model).and_then(|a| a.placements.get(node));
                 placement.is_some_and(|p| {
                     p.state == PlacementState::Acquiring
                         || (self.index.live_by_model.contains_key(model) && self.is_holder(node, p))

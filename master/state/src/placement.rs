@@ -127,7 +127,7 @@ pub struct ReportId {
 impl State {
     /// Whether the model is recorded as staged on the node.
     pub fn is_staged(&self, model: &ModelRef, node: &NodeId) -> bool {
-        let placement = self.artifact(model).and_then(|a| a.placements.get(node));
+        let placement = self.model_version(model).and_then(|a| a.placements.get(node));
         placement.is_some_and(|p| p.state == PlacementState::Staged)
     }
 
@@ -137,7 +137,10 @@ impl State {
         model: &'a ModelRef,
         node: &'a NodeId,
     ) -> impl Iterator<Item = &'a NodeId> {
-        let nodes = self.artifact(model).into_iter().flat_map(|a| a.placements.keys());
+        let nodes = self
+            .model_version(model)
+            .into_iter()
+            .flat_map(|a| a.placements.keys());
         nodes.filter(move |other| *other != node && self.is_staged(model, other) && self.is_in_service(other))
     }
 
@@ -150,13 +153,13 @@ impl State {
 
     /// Identifies the placement as it is now, so that a report about it is stale if it changes first.
     pub fn report_id(&self, model: &ModelRef, node: &NodeId) -> Option<ReportId> {
-        let artifact = self.artifact(model)?;
+        let version = self.model_version(model)?;
         Some(ReportId {
             model: model.clone(),
-            generation: artifact.generation,
+            generation: version.generation,
             node: node.clone(),
             incarnation: self.node(node)?.incarnation,
-            fence: artifact.placements.get(node).map(|p| p.fence).unwrap_or_default(),
+            fence: version.placements.get(node).map(|p| p.fence).unwrap_or_default(),
         })
     }
 
@@ -170,8 +173,8 @@ impl State {
     }
 
     /// Live nodes that hold every byte, by id.
-    pub fn holders<'a>(&'a self, artifact: &'a ModelVersion) -> impl Iterator<Item = &'a NodeId> {
-        artifact
+    pub fn holders<'a>(&'a self, version: &'a ModelVersion) -> impl Iterator<Item = &'a NodeId> {
+        version
             .placements
             .iter()
             .filter(|(n, p)| self.is_holder(n, p))
@@ -179,8 +182,8 @@ impl State {
     }
 
     /// Whether the model is sealed and a live node has every byte, so that it is replicated rather than downloaded.
-    pub fn is_available(&self, artifact: &ModelVersion) -> bool {
-        artifact.seal.is_some() && self.holders(artifact).next().is_some()
+    pub fn is_available(&self, version: &ModelVersion) -> bool {
+        version.seal.is_some() && self.holders(version).next().is_some()
     }
 
     /// Whether the placement's running task is still needed. A download continues while it belongs to a live job. Once
@@ -221,10 +224,10 @@ impl State {
     /// Whether an attempt is fetching the model on the node, or the next one will after its retry delay. A node that has
     /// every byte and only needs to publish fetches nothing.
     pub fn is_under_way(&self, model: &ModelRef, node: &NodeId) -> bool {
-        let Some(artifact) = self.artifact(model) else {
+        let Some(version) = self.model_version(model) else {
             return false;
         };
-        let Some(placement) = artifact.placements.get(node) else {
+        let Some(placement) = version.placements.get(node) else {
             return false;
         };
         let same = self
@@ -234,7 +237,7 @@ impl State {
             PlacementState::Acquiring => true,
             PlacementState::Planned => {
                 placement.failures > 0
-                    && (self.is_target(model, node) || self.downloads_again(model, artifact, node, placement))
+                    && (self.is_target(model, node) || self.downloads_again(model, version, node, placement))
             }
             PlacementState::Staged | PlacementState::Failed => false,
         };
@@ -252,13 +255,13 @@ impl State {
     fn downloads_again(
         &self,
         model: &ModelRef,
-        artifact: &ModelVersion,
+        version: &ModelVersion,
         node: &NodeId,
         placement: &Placement,
     ) -> bool {
         placement.kind == TaskKind::Acquire
-            && artifact.acquiring.is_none()
-            && !self.is_available(artifact)
+            && version.acquiring.is_none()
+            && !self.is_available(version)
             && self
                 .live_jobs_of(model)
                 .any(|(_, job)| job.seed == *node && job.may_download())

@@ -69,13 +69,13 @@ pub struct DownloadPayload {
 
 /// Builds the download payload from the model version's manifest and block format, and the sources of the attempt's
 /// job.
-pub fn download_payload(artifact: &ModelVersion, sources: Digest, fence: Fence) -> DownloadPayload {
+pub fn download_payload(version: &ModelVersion, sources: Digest, fence: Fence) -> DownloadPayload {
     DownloadPayload {
-        manifest: artifact.manifest,
+        manifest: version.manifest,
         sources,
-        block_size_bytes: artifact.block_size_bytes,
-        algorithm: artifact.algorithm,
-        expected_seal: artifact.seal,
+        block_size_bytes: version.block_size_bytes,
+        algorithm: version.algorithm,
+        expected_seal: version.seal,
         fence,
     }
 }
@@ -276,12 +276,15 @@ mod tests {
         let mut world = World::new(2);
         world.create(0, 0, 0, &[0, 1]);
         let state = &world.state;
-        let (artifact, job) = (state.artifact(&model(0)).unwrap(), state.job(&job_id(0)).unwrap());
+        let (version, job) = (
+            state.model_version(&model(0)).unwrap(),
+            state.job(&job_id(0)).unwrap(),
+        );
         let fence = Fence {
             recovery_epoch: 3,
             attempt: 7,
         };
-        let payload = download_payload(artifact, job.sources, fence);
+        let payload = download_payload(version, job.sources, fence);
         let manifest = state.manifest(&payload.manifest).unwrap();
         let sources = state.sources(&payload.sources).unwrap();
         assert_eq!(manifest.model, model(0));
@@ -289,18 +292,15 @@ mod tests {
         assert_eq!(payload.fence, fence);
         assert_eq!(
             (payload.block_size_bytes, payload.algorithm),
-            (artifact.block_size_bytes, artifact.algorithm)
+            (version.block_size_bytes, version.algorithm)
         );
         assert_eq!(payload.expected_seal, None, "a first download proves the content");
         world.acquire(0, 0, 0);
         world.seal(0, 0, 0);
-        let artifact = world.state.artifact(&model(0)).unwrap();
+        let version = world.state.model_version(&model(0)).unwrap();
         let job = world.state.job(&job_id(0)).unwrap();
-        let again = download_payload(artifact, job.sources, fence);
-        assert_eq!(
-            again.expected_seal, artifact.seal,
-            "a later one must reproduce it"
-        );
+        let again = download_payload(version, job.sources, fence);
+        assert_eq!(again.expected_seal, version.seal, "a later one must reproduce it");
         assert_eq!(job.seed, node(0));
     }
 

@@ -204,7 +204,7 @@ impl State {
         }
         let strongest = rivals.max();
         let is_from_hub = || {
-            let mut models = self.artifacts().map(|(model, _)| model);
+            let mut models = self.model_versions().map(|(model, _)| model);
             models.any(|model| model.provider == HUB_PROVIDER && model.model_id.eq_ignore_ascii_case(id))
         };
         let is_pinned_by_others = || {
@@ -266,7 +266,7 @@ impl State {
                     .iter()
                     .any(|member| member.scope.has_model(&model.model_id))
             };
-            (counts && is_seen()).then_some((model, self.artifact(model)?.total_size_bytes))
+            (counts && is_seen()).then_some((model, self.model_version(model)?.total_size_bytes))
         })
     }
 

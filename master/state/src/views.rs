@@ -123,14 +123,14 @@ impl State {
     /// Describes what the job is waiting for. A node's limits on concurrent downloads and transfers apply across all
     /// jobs.
     fn waits_for(&self, job: &Job, live: &dyn Live) -> Option<String> {
-        let artifact = self.artifact(&job.model).filter(|_| job.is_live())?;
+        let version = self.model_version(&job.model).filter(|_| job.is_live())?;
         if let Some(node) = job.nodes().find(|node| self.is_deleting(&job.model, node)) {
             return Some(format!("node {node} is deleting its previous copy"));
         }
         if let Some((node, _)) = self.pending_checks(job).find(|(_, is_target)| *is_target) {
             return Some(format!("node {node} is checking its copy"));
         }
-        if artifact.acquiring.is_none() && !self.is_available(artifact) {
+        if version.acquiring.is_none() && !self.is_available(version) {
             let running = self.downloads_on(&job.seed);
             if running >= MAX_ACQUISITIONS {
                 return Some(format!(
@@ -184,7 +184,7 @@ impl State {
     pub fn node_view(&self, id: &NodeId, live: &dyn Live) -> Option<NodeEntry> {
         let node = self.node(id)?;
         let staged = self.models_on(id).filter(|m| {
-            let placement = self.artifact(m).and_then(|a| a.placements.get(id));
+            let placement = self.model_version(m).and_then(|a| a.placements.get(id));
             placement.is_some_and(|p| p.state == PlacementState::Staged && p.incarnation == node.incarnation)
         });
         let transports = live.node_transports(id).unwrap_or_else(|| NodeTransports {
@@ -257,20 +257,20 @@ impl State {
     /// A model version, as the API returns it, but without its source and usage, which depend on the caller and the nodes.
     /// It has the placements on the nodes that `shows` accepts.
     pub fn model_view(&self, model: &ModelRef, shows: impl Fn(&NodeId) -> bool) -> Option<ModelView> {
-        let artifact = self.artifact(model)?;
+        let version = self.model_version(model)?;
         Some(ModelView {
             model_ref: model.clone(),
             label: self.label(model),
-            generation: artifact.generation,
-            manifest_digest: artifact.manifest.to_string(),
-            sealed: artifact.seal.is_some(),
-            root: artifact.seal.map(|s| s.root.to_string()),
-            digest_algorithm: artifact.algorithm.name().to_owned(),
-            block_size_bytes: artifact.block_size_bytes,
-            total_size_bytes: artifact.total_size_bytes,
-            files: artifact.files,
-            objects: artifact.objects,
-            placements: artifact
+            generation: version.generation,
+            manifest_digest: version.manifest.to_string(),
+            sealed: version.seal.is_some(),
+            root: version.seal.map(|s| s.root.to_string()),
+            digest_algorithm: version.algorithm.name().to_owned(),
+            block_size_bytes: version.block_size_bytes,
+            total_size_bytes: version.total_size_bytes,
+            files: version.files,
+            objects: version.objects,
+            placements: version
                 .placements
                 .iter()
                 .filter(|(node, _)| shows(node))

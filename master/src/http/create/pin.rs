@@ -258,7 +258,8 @@ impl ResolvedPin {
             warnings.extend(intake::unreadable_path(ctx, &version, self.settings.seed.as_ref()).await);
         }
         // No listing has inspected the files for defects, so ask a node that has them.
-        let is_known = state.artifact(model).map(|known| known.manifest) == Some(version.manifest.digest);
+        let is_known =
+            state.model_version(model).map(|known| known.manifest) == Some(version.manifest.digest);
         if (is_staged || is_manifest) && is_known && !self.body.allow_incomplete {
             let defect = intake::known_defect(ctx, &state, model).await;
             warnings.extend(defect.map(|detail| Warning::new(WarningCode::MissingFile, detail)));

@@ -85,9 +85,9 @@ async fn resolve(
     let mut targets = intake::choose_targets(ctx, (&model, size_bytes), matching, push.count, None);
     // Prefer the earlier seed, so that an interrupted push continues on the node that has its bytes.
     let placements = state
-        .artifact(&model)
+        .model_version(&model)
         .into_iter()
-        .flat_map(|artifact| &artifact.placements);
+        .flat_map(|model_version| &model_version.placements);
     let earlier = placements.filter(|(_, placement)| placement.kind == TaskKind::Acquire);
     let earlier = Vec::from_iter(earlier.map(|(node, _)| node.clone()));
     let download = Download {
@@ -237,12 +237,10 @@ async fn status(
     let job = own_job(&state, &access, &id)?;
     let mut status = PushStatus::new(job.model.clone(), job.status, job.seed.clone());
     status.waiting = wait.map(|wait| visible(&state, &access, wait));
-    let artifact = state.artifact(&job.model).filter(|_| job.is_live());
-    if let Some((artifact, seed)) =
-        artifact.and_then(|artifact| Some((artifact, artifact.acquiring.as_ref()?)))
-    {
+    let version = state.model_version(&job.model).filter(|_| job.is_live());
+    if let Some((version, seed)) = version.and_then(|version| Some((version, version.acquiring.as_ref()?))) {
         status.seed_node_id = seed.clone();
-        status.upload_url = ctx.sessions.facts().upload_url(seed, &artifact.manifest);
+        status.upload_url = ctx.sessions.facts().upload_url(seed, &version.manifest);
         let tls = ctx.tls.as_ref().filter(|_| status.upload_url.is_some());
         status.upload_authorities = tls.map(mooncake_tls::Tls::authorities);
     }

@@ -120,7 +120,7 @@ impl Target {
         });
         let survives = |model: &ModelRef| {
             let mut holders = after
-                .artifact(model)
+                .model_version(model)
                 .into_iter()
                 .flat_map(|it| it.placements.keys());
             holders.any(|node| after.is_staged(model, node) && after.is_in_service(node))

@@ -62,10 +62,14 @@ fn catalog(state: &State, repo: &str) -> NodeCatalog {
         Some(repository) => repository.is_called(id),
         None => id.eq_ignore_ascii_case(repo),
     };
-    let mut artifacts = Vec::from_iter(state.artifacts().filter(|(model, _)| is_meant(&model.model_id)));
-    artifacts.sort_by_key(|(_, artifact)| Reverse(artifact.unwanted_since_ms));
-    for (model, artifact) in artifacts {
-        let Some(seal) = artifact.seal else { continue };
+    let mut versions = Vec::from_iter(
+        state
+            .model_versions()
+            .filter(|(model, _)| is_meant(&model.model_id)),
+    );
+    versions.sort_by_key(|(_, model_version)| Reverse(model_version.unwanted_since_ms));
+    for (model, model_version) in versions {
+        let Some(seal) = model_version.seal else { continue };
         // A hub's version counts as `main` only if the recorded names say so.
         let pulled_as = Vec::from_iter((model.provider == HUB_PROVIDER).then(|| model.revision.clone()));
         // If `main` was never requested, as with OCI tags, a pinned version serves as `main`.
@@ -100,8 +104,8 @@ fn skip_parts(state: &State, catalog: &mut NodeCatalog, repo: &str, revision: &s
         else {
             break;
         };
-        let artifact = state.artifact(&catalog.versions[at].model);
-        let manifest = artifact.and_then(|artifact| state.manifest(&artifact.manifest));
+        let version = state.model_version(&catalog.versions[at].model);
+        let manifest = version.and_then(|version| state.manifest(&version.manifest));
         later.push((at, manifest.map_or_default(|manifest| manifest.files)));
         catalog.versions[at].lacks_weights = true;
     }
@@ -191,8 +195,8 @@ impl Found {
         let (mut versions, mut files, mut resigned) = (Vec::new(), BTreeMap::new(), Vec::new());
         for model in models {
             let Some(manifest) = state
-                .artifact(model)
-                .and_then(|artifact| state.manifest(&artifact.manifest))
+                .model_version(model)
+                .and_then(|version| state.manifest(&version.manifest))
             else {
                 continue;
             };
@@ -212,8 +216,8 @@ impl Found {
                         .as_ref()
                         .is_some_and(|hub| hub.file(SIGNATURE_FILE) != Some(&file))
                     && state
-                        .artifact(model)
-                        .is_some_and(|artifact| state.is_available(artifact))
+                        .model_version(model)
+                        .is_some_and(|version| state.is_available(version))
                 {
                     resigned.push((manifest.total_size_bytes, (model.clone(), file.clone())));
                 }
@@ -346,8 +350,8 @@ impl Found {
         let files = files.filter(|(file, wanted)| (*wanted && !is_replaced(file)) || is_signature(file));
         let files = Vec::from_iter(files.map(|(file, _)| file));
         let is_supplied = |model| {
-            let artifact = self.state.artifact(model);
-            artifact.is_some_and(|artifact| self.state.is_available(artifact) || artifact.acquiring.is_some())
+            let version = self.state.model_version(model);
+            version.is_some_and(|version| self.state.is_available(version) || version.acquiring.is_some())
         };
         let candidates = self.versions.iter().filter(|(model, has)| {
             path.map_or_else(
@@ -370,8 +374,8 @@ impl Found {
     /// model, because an engine would mistake the one that is left for the one that it wants.
     pub fn outage_tree(&self) -> Option<CommitTree> {
         let available = Vec::from_iter(self.versions.iter().filter(|(model, _)| {
-            let artifact = self.state.artifact(model);
-            artifact.is_some_and(|artifact| self.state.is_available(artifact))
+            let version = self.state.model_version(model);
+            version.is_some_and(|version| self.state.is_available(version))
         }));
         let mut tree = self.listing();
         tree.files
@@ -433,8 +437,8 @@ impl Found {
             .state
             .versions_of_commit(&tree.repo, &tree.commit)
             .any(|model| {
-                let artifact = self.state.artifact(model);
-                model.revision == tree.commit && artifact.is_some_and(|it| it.files < entries.len() as u64)
+                let version = self.state.model_version(model);
+                model.revision == tree.commit && version.is_some_and(|it| it.files < entries.len() as u64)
             });
         let commit_files = tree.files.len() + self.hidden_files.unwrap_or(0) + usize::from(is_taken);
         let name = ModelSpec {

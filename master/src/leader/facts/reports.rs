@@ -132,7 +132,7 @@ impl Facts {
 struct Report<'a> {
     model: ModelRef,
     /// The model version, or `None` unless the state has the generation that the report is about.
-    artifact: Option<&'a ModelVersion>,
+    version: Option<&'a ModelVersion>,
     fence: Fence,
     /// The verified bytes, capped at the model's size.
     verified_bytes: u64,
@@ -171,13 +171,15 @@ impl<'a> Report<'a> {
                 wire.failure.take().ok_or_else(|| missing("a reason"))?,
             )),
         };
-        let artifact = state.artifact(&model).filter(|a| a.generation == wire.generation);
-        let total_bytes = artifact.map_or(u64::MAX, |a| a.total_size_bytes);
+        let version = state
+            .model_version(&model)
+            .filter(|a| a.generation == wire.generation);
+        let total_bytes = version.map_or(u64::MAX, |a| a.total_size_bytes);
         let source_pause_ms = u64::from(wire.source_pause_s).min(MAX_SOURCE_PAUSE.as_secs()) * 1000;
         let wait = wire.wait.take();
         Ok(Self {
             model,
-            artifact,
+            version,
             fence,
             verified_bytes: wire.verified_bytes.min(total_bytes),
             source_pause_ms,
@@ -249,7 +251,7 @@ impl<'a> Report<'a> {
         let (model, fence, wire) = (&self.model, self.fence, &self.wire);
         if wire.kind() == pb::TaskKind::Acquire {
             session.read_from_source(model, fence);
-        } else if wire.kind() == pb::TaskKind::Replicate && self.artifact.is_some() {
+        } else if wire.kind() == pb::TaskKind::Replicate && self.version.is_some() {
             let carried = Carried {
                 fence,
                 bytes: wire.fetched_bytes,
@@ -258,7 +260,7 @@ impl<'a> Report<'a> {
             session.carried(model, carried);
             if session.carried[model].fence == fence {
                 let base = wire.base.clone().map(ModelRef::from);
-                let base = base.filter(|base| state.artifact(base).is_some());
+                let base = base.filter(|base| state.model_version(base).is_some());
                 match wire.saved_bytes {
                     0 => session.savings.remove(model),
                     bytes => session.savings.insert(model.clone(), (bytes, base)),
@@ -269,7 +271,7 @@ impl<'a> Report<'a> {
 
     /// For a node of 0.7.0: fails a download whose checksums it has skipped, and explains a mismatch that it may have caused.
     fn refuse_new_formats(&mut self, state: &State) {
-        let unsealed = self.artifact.filter(|version| version.seal.is_none());
+        let unsealed = self.version.filter(|version| version.seal.is_none());
         let has_new_checksums = || {
             unsealed
                 .and_then(|it| state.manifest(&it.manifest))
@@ -295,13 +297,13 @@ impl<'a> Report<'a> {
     /// The task result that the log must record, if any.
     fn decide(&self, node: &NodeId) -> Option<End> {
         // A seed of 0.6.0 names a file that contradicts its base64 SHA-256, but does not fail the download.
-        if !self.wire.unmatched_file.is_empty() && self.artifact.is_some_and(|a| a.seal.is_none()) {
+        if !self.wire.unmatched_file.is_empty() && self.version.is_some_and(|a| a.seal.is_none()) {
             return Some(End::Failed(contradiction(&self.wire.unmatched_file)));
         }
         if let Some(End::Acquired(seal)) = self.end {
             // Propose the seal only once. The node repeats `Acquired` with its progress while it rereads the files,
             // which can take hours.
-            let sealed = self.artifact.filter(|a| a.seal == Some(seal));
+            let sealed = self.version.filter(|a| a.seal == Some(seal));
             let placement = sealed.and_then(|a| a.placements.get(node));
             if placement.is_some_and(|p| p.whole && p.fence == self.fence) {
                 return None;
@@ -315,7 +317,7 @@ impl<'a> Report<'a> {
         let (model, fence) = (&self.model, self.fence);
         let staged = match end {
             End::Acquired(seal) => return session.acquired(model, *seal),
-            End::Staged { seal, local_path } => self.artifact.map(|a| StagedReport {
+            End::Staged { seal, local_path } => self.version.map(|a| StagedReport {
                 generation: a.generation,
                 manifest: a.manifest,
                 total_size_bytes: a.total_size_bytes,

@@ -122,18 +122,18 @@ impl<'a> Waits<'a> {
     where
         'a: 'j,
     {
-        let artifact = self.state.artifact(&job.model).filter(|_| job.is_live());
-        let Some((facts, artifact)) = self.facts.zip(artifact) else {
+        let version = self.state.model_version(&job.model).filter(|_| job.is_live());
+        let Some((facts, version)) = self.facts.zip(version) else {
             return Vec::new();
         };
         // The node whose download the others wait for.
         let seed =
-            (!self.state.is_available(artifact)).then(|| artifact.acquiring.as_ref().unwrap_or(&job.seed));
+            (!self.state.is_available(version)).then(|| version.acquiring.as_ref().unwrap_or(&job.seed));
         let open = job
             .nodes()
             .zip(&job.views)
             .filter(|(_, view)| !view.is_finished());
-        open.map(|(node, view)| ((node, view), self.cause(facts, job, artifact, seed, node)))
+        open.map(|(node, view)| ((node, view), self.cause(facts, job, version, seed, node)))
             .collect()
     }
 
@@ -141,7 +141,7 @@ impl<'a> Waits<'a> {
         &mut self,
         facts: &'a Facts,
         job: &'j Job,
-        artifact: &'a ModelVersion,
+        version: &'a ModelVersion,
         seed: Option<&'j NodeId>,
         node: &NodeId,
     ) -> Cause<'j>
@@ -164,7 +164,7 @@ impl<'a> Waits<'a> {
             return cause;
         }
         let other_seed = seed.filter(|seed| *seed != node);
-        match artifact.placements.get(node) {
+        match version.placements.get(node) {
             Some(placement) if placement.state == PlacementState::Staged => {
                 return Cause::new(Reason::Verifying, "checking the copy that the node already has");
             }
@@ -185,7 +185,7 @@ impl<'a> Waits<'a> {
         // A seed that is no target has nothing to do while another job's seed downloads.
         let is_only_seed = || *node == job.seed && !job.targets.contains(node);
         if let Some(seed) = other_seed
-            && (artifact.acquiring.is_none() || is_only_seed())
+            && (version.acquiring.is_none() || is_only_seed())
         {
             return Cause::seed(seed);
         }
@@ -194,7 +194,7 @@ impl<'a> Waits<'a> {
         };
         if seed == Some(node) && state.live_jobs_of(model).any(is_paused) {
             let mut cause = Cause::new(Reason::SourceBackoff, "the source has asked for a pause");
-            if let Some(error) = artifact
+            if let Some(error) = version
                 .placements
                 .get(node)
                 .and_then(|it| it.last_error.as_deref())

@@ -57,7 +57,7 @@ impl Sim {
             self.require(has_successor, || {
                 format!("a prune took the latest version, {model}")
             });
-            let (model, generation) = (model.clone(), state.artifact(model).unwrap().generation);
+            let (model, generation) = (model.clone(), state.model_version(model).unwrap().generation);
             self.protected.remove(&model);
             let what = format!("a prune tried to take {model}, which a pin or job keeps");
             let is_committed = self.commit(match self.fault {

@@ -55,7 +55,7 @@ impl<'a> Trouble<'a> {
         sim.run(MINUTE_MS);
         for model in versions {
             let (generation, scope) = (
-                sim.state.artifact(&model).map_or(0, |a| a.generation),
+                sim.state.model_version(&model).map_or(0, |a| a.generation),
                 DeleteScope::All,
             );
             sim.commit(Mutation::DeleteModel {

@@ -216,7 +216,7 @@ impl Year {
             };
             is_adopted && (is_expired || day + 1 < RESTORE_DAY) && !sim.nodes.values().any(is_open)
         };
-        let old = sim.state.artifacts().filter(|(model, _)| is_old(model));
+        let old = sim.state.model_versions().filter(|(model, _)| is_old(model));
         for (model, generation) in Vec::from_iter(old.map(|(model, a)| (model.clone(), a.generation))) {
             sim.protected.remove(&model);
             let scope = DeleteScope::All;
@@ -306,7 +306,7 @@ impl Year {
         let on_disks = sim.nodes.values().flat_map(|node| node.disk.keys());
         sim.protected.extend(
             on_disks
-                .filter(|model| sim.state.artifact(model).is_none())
+                .filter(|model| sim.state.model_version(model).is_none())
                 .cloned(),
         );
     }
@@ -316,7 +316,7 @@ impl Year {
         let unlisted = sim.nodes.iter().find_map(|(id, node)| {
             let is_listed = |model| {
                 sim.state
-                    .artifact(model)
+                    .model_version(model)
                     .is_some_and(|a| a.placements.contains_key(id))
             };
             let (model, _) = node
@@ -363,7 +363,7 @@ impl Year {
         let sim = &mut self.sim;
         let state = sim.state.clone();
         let archives = state
-            .artifacts()
+            .model_versions()
             .filter(|(model, a)| model.model_id == "archive" && a.seal.is_some());
         let archive = archives
             .map(|(model, _)| model)
@@ -375,7 +375,7 @@ impl Year {
         for latest in archive
             .into_iter()
             .chain(pin)
-            .filter(|model| state.artifact(model).is_some_and(|a| a.seal.is_some()))
+            .filter(|model| state.model_version(model).is_some_and(|a| a.seal.is_some()))
         {
             for id in self.slots.iter().flatten() {
                 if !sim.nodes[id]

@@ -64,7 +64,7 @@ fn transient_failure_is_retried_after_a_delay() {
         (JobStatus::Seeding, 1),
         "it waits"
     );
-    let retry = sim.state.artifact(&model(0)).unwrap().placements[&node(0)].not_before_ms;
+    let retry = sim.state.model_version(&model(0)).unwrap().placements[&node(0)].not_before_ms;
     assert!(retry > sim.now);
     sim.now = retry;
     sim.settle();
@@ -174,8 +174,8 @@ fn seed_restart_between_seal_and_publication_does_not_lose_the_copy() {
         sim.fake(0).paused = true;
         sim.fake(1).paused = true;
         sim.settle();
-        let artifact = sim.state.artifact(&model(0)).unwrap();
-        let fence = artifact.placements[&node(0)].fence;
+        let version = sim.state.model_version(&model(0)).unwrap();
+        let fence = version.placements[&node(0)].fence;
         let report = ReportId {
             model: model(0),
             generation: 1,
@@ -200,7 +200,7 @@ fn seed_restart_between_seal_and_publication_does_not_lose_the_copy() {
             true => {
                 assert_eq!(views, [PlacementState::Acquiring; 2]);
                 assert_eq!(sim.fake(0).orders, ["acquire", "acquire", "sealed"]);
-                let placement = &sim.state.artifact(&model(0)).unwrap().placements[&node(0)];
+                let placement = &sim.state.model_version(&model(0)).unwrap().placements[&node(0)];
                 assert_eq!(
                     (placement.fence, placement.failures),
                     (fence, 0),

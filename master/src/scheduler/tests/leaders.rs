@@ -14,7 +14,7 @@ fn new_leader_keeps_the_running_attempts() {
         sim.connect(i);
     }
     sim.settle();
-    assert_eq!(sim.state.artifact(&model(0)).unwrap().attempts, 3);
+    assert_eq!(sim.state.model_version(&model(0)).unwrap().attempts, 3);
     assert_eq!(sim.downloads(), 1, "the same fence is the same task");
     sim.fake(0).paused = false;
     sim.settle();

@@ -213,7 +213,7 @@ fn peer_lists_stay_short_with_a_thousand_nodes() {
         generation: 1,
         node: node(i),
         incarnation: 1,
-        fence: sim.state.artifact(&model(0)).unwrap().placements[&node(i)].fence,
+        fence: sim.state.model_version(&model(0)).unwrap().placements[&node(i)].fence,
     };
     let id = report(0, &sim);
     sim.commit(Mutation::Seal {
@@ -294,7 +294,7 @@ fn late_inventory_does_not_override_a_sealed_or_staged_report() {
             generation: 1,
             node: node(0),
             incarnation: 1,
-            fence: sim.state.artifact(&model(0)).unwrap().placements[&node(0)].fence,
+            fence: sim.state.model_version(&model(0)).unwrap().placements[&node(0)].fence,
         };
         session.acquired(&model(0), seal());
         sim.commit(Mutation::Seal {
@@ -304,15 +304,15 @@ fn late_inventory_does_not_override_a_sealed_or_staged_report() {
             extra_digests: None,
         });
         if !sealed_only {
-            let artifact = sim.state.artifact(&model(0)).unwrap();
+            let version = sim.state.model_version(&model(0)).unwrap();
             let staged = StagedReport {
                 generation: 1,
-                manifest: artifact.manifest,
+                manifest: version.manifest,
                 total_size_bytes: MIB,
                 seal: seal(),
                 local_path: "/m".into(),
             };
-            let fence = artifact.placements[&node(0)].fence;
+            let fence = version.placements[&node(0)].fence;
             let session = sim.observed.sessions.get_mut(&node(0)).unwrap();
             session.task_ended(&model(0), fence, Some(staged));
             sim.commit(Mutation::ReportStaged {

@@ -525,15 +525,15 @@ fn check_slots(sim: &Sim, seed: u64, round: usize) {
             "seed {seed}, round {round}: {id} runs {:?}",
             fake.tasks
         );
-        for (model, artifact) in sim
+        for (model, version) in sim
             .state
-            .artifacts()
+            .model_versions()
             .filter(|(model, _)| !fake.tasks.contains_key(model))
         {
-            let placement = artifact.placements.get(id);
+            let placement = version.placements.get(id);
             let is_due =
                 placement.is_none_or(|p| p.not_before_ms <= sim.now && p.state != PlacementState::Staged);
-            if let Some(queued) = priority(model).filter(|_| is_due && sim.state.is_available(artifact)) {
+            if let Some(queued) = priority(model).filter(|_| is_due && sim.state.is_available(version)) {
                 let ahead = running.iter().filter(|priority| **priority >= queued).count();
                 assert_eq!(ahead, limit, "seed {seed}, round {round}: {model} waits on {id}");
             }

@@ -22,8 +22,8 @@ fn with_jobs(jobs: &[(usize, usize)]) -> Sim {
 
 /// The number of the job whose download is running.
 fn downloading(sim: &Sim) -> Option<usize> {
-    let artifact = sim.state.artifact(&model(0))?;
-    let job = artifact.placements[artifact.acquiring.as_ref()?].job.as_ref()?;
+    let version = sim.state.model_version(&model(0))?;
+    let job = version.placements[version.acquiring.as_ref()?].job.as_ref()?;
     job.0.strip_prefix("job-")?.parse().ok()
 }
 
@@ -88,7 +88,7 @@ fn stalled_download_becomes_a_replication_when_a_holder_returns() {
     assert_eq!(downloading(&sim), Some(1));
     back_off(&mut sim, 0);
     sim.pass(1_000);
-    let placement = &sim.state.artifact(&model(0)).unwrap().placements[&node(0)];
+    let placement = &sim.state.model_version(&model(0)).unwrap().placements[&node(0)];
     assert_eq!(placement.kind, TaskKind::Replicate);
 }
 

@@ -14,7 +14,7 @@ fn with_paused_seed() -> Sim {
 /// Whether this attempt is still running. An attempt that made progress does not count as a failure, so only the
 /// placement shows its end.
 fn is_running(sim: &Sim, on: usize, fence: Fence) -> bool {
-    let placement = &sim.state.artifact(&model(0)).unwrap().placements[&node(on)];
+    let placement = &sim.state.model_version(&model(0)).unwrap().placements[&node(on)];
     placement.fence == fence && placement.state == PlacementState::Acquiring
 }
 
@@ -103,7 +103,7 @@ fn attempt_fails_if_the_node_has_every_byte_but_never_publishes() {
     sim.create(0, 0, 0, &[0, 1]);
     sim.fake(1).paused = true;
     sim.settle();
-    let total = sim.state.artifact(&model(0)).unwrap().total_size_bytes;
+    let total = sim.state.model_version(&model(0)).unwrap().total_size_bytes;
     // The first attempt has made progress, so two more must fail.
     for _ in 0..3 {
         let fence = sim.observed.sessions[&node(1)].sent[&model(0)].fence;

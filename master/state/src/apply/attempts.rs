@@ -12,7 +12,7 @@ use mooncake_proto::{
 
 impl Apply<'_> {
     pub(crate) fn placement_mut(&mut self, model: &ModelRef, node: &NodeId) -> &mut Placement {
-        self.artifact_mut(model)
+        self.model_version_mut(model)
             .placements
             .get_mut(node)
             .expect("the caller found the placement")
@@ -26,19 +26,19 @@ impl Apply<'_> {
 
     /// Checks that the model version's generation and next attempt number are still those that the proposer saw.
     fn check_attempt(&self, model: &ModelRef, generation: u64, attempt: u64) -> Result<(), Reply> {
-        let Some(artifact) = self.state.artifact(model) else {
+        let Some(version) = self.state.model_version(model) else {
             return Err(stale("there is no such artifact"));
         };
-        if artifact.generation != generation {
+        if version.generation != generation {
             return Err(stale(format!(
                 "the artifact's generation is {}, not {generation}",
-                artifact.generation
+                version.generation
             )));
         }
-        if artifact.attempts + 1 != attempt {
+        if version.attempts + 1 != attempt {
             return Err(stale(format!(
                 "the next attempt is {}, not {attempt}",
-                artifact.attempts + 1
+                version.attempts + 1
             )));
         }
         Ok(())
@@ -77,11 +77,11 @@ impl Apply<'_> {
         if seed_done && !job.seeded {
             return stale("the seed has failed for this job");
         }
-        let artifact = &self.state.data.models[model].artifact;
-        if let Some(other) = &artifact.acquiring {
+        let version = &self.state.data.models[model].version;
+        if let Some(other) = &version.acquiring {
             return stale(format!("a download runs on {other}"));
         }
-        if self.state.is_available(artifact) {
+        if self.state.is_available(version) {
             return stale("a live node holds the model: it is copied, not downloaded");
         }
         if self.state.is_deleting(model, node) {
@@ -95,7 +95,7 @@ impl Apply<'_> {
                 .retain(|w| !w.is(WarningCode::SourceNotRead));
             self.touch(job_id);
         }
-        self.artifact_mut(model).acquiring = Some(node.clone());
+        self.model_version_mut(model).acquiring = Some(node.clone());
         self.start(
             model,
             node,
@@ -119,8 +119,8 @@ impl Apply<'_> {
         self.check_attempt(model, generation, attempt)?;
         let live = self.state.job(job).filter(|j| j.is_live() && j.model == *model);
         let sources = live.ok_or_else(|| stale("no such live job"))?.sources;
-        let artifact = &self.state.data.models[model].artifact;
-        if !self.state.is_available(artifact) {
+        let version = &self.state.data.models[model].version;
+        if !self.state.is_available(version) {
             return Err(stale(
                 "no live node holds the model, so the job's seed downloads it",
             ));
@@ -130,14 +130,14 @@ impl Apply<'_> {
                 "the node is not up as this incarnation, or is deleting its copy",
             ));
         }
-        if artifact
+        if version
             .placements
             .get(node)
             .is_some_and(|p| p.whole || p.is_downloading())
         {
             return Err(stale("the node has the model, or is downloading it"));
         }
-        self.artifact_mut(model)
+        self.model_version_mut(model)
             .acquiring
             .get_or_insert_with(|| node.clone());
         let download = Some((job.clone(), sources));
@@ -166,7 +166,7 @@ impl Apply<'_> {
         }
         for (attempt, to) in (first_attempt..).zip(nodes) {
             // The attempt number is consumed even if the node is skipped, so that a duplicate of this entry is stale.
-            self.artifact_mut(model).attempts = attempt;
+            self.model_version_mut(model).attempts = attempt;
             if self.is_up(&to.node, to.incarnation) && self.wants_copy(model, &to.node) {
                 self.start(
                     model,
@@ -184,8 +184,8 @@ impl Apply<'_> {
 
     /// Whether a live job waits for a copy on this node, and the node is not already fetching, holding or deleting one.
     fn wants_copy(&self, model: &ModelRef, node: &NodeId) -> bool {
-        let artifact = &self.state.data.models[model].artifact;
-        let idle = artifact
+        let version = &self.state.data.models[model].version;
+        let idle = version
             .placements
             .get(node)
             .is_none_or(|p| !matches!(p.state, PlacementState::Acquiring | PlacementState::Staged));
@@ -214,9 +214,9 @@ impl Apply<'_> {
             recovery_epoch: self.state.data.recovery_epoch,
             attempt,
         };
-        let artifact = self.artifact_mut(model);
-        artifact.attempts = attempt;
-        let placement = artifact
+        let version = self.model_version_mut(model);
+        version.attempts = attempt;
+        let placement = version
             .placements
             .entry(node.clone())
             .or_insert_with(|| Placement::new(incarnation));
@@ -306,15 +306,15 @@ impl Apply<'_> {
             .live_jobs_of(model)
             .any(|(_, job)| job.position(node).is_some());
         let record = self.state.data.models.get_mut(model).filter(|_| !waited_for);
-        if let Some(placement) = record.and_then(|r| r.make_mut().artifact.placements.get_mut(node)) {
+        if let Some(placement) = record.and_then(|r| r.make_mut().version.placements.get_mut(node)) {
             // The next job starts without a retry delay.
             placement.failures = 0;
             placement.not_before_ms = 0;
         }
-        let Some(artifact) = self.state.artifact(model) else {
+        let Some(version) = self.state.model_version(model) else {
             return;
         };
-        let Some(placement) = artifact
+        let Some(placement) = version
             .placements
             .get(node)
             .filter(|p| p.state == PlacementState::Acquiring)
@@ -328,7 +328,7 @@ impl Apply<'_> {
     }
 
     fn abandon_task(&mut self, model: &ModelRef, node: &NodeId) {
-        self.artifact_mut(model).end_download(node);
+        self.model_version_mut(model).end_download(node);
         self.set_sources(model, node, None);
         self.set_placement_state(model, node, PlacementState::Planned);
         self.reserve(model, node, 0);
@@ -337,7 +337,7 @@ impl Apply<'_> {
     /// Restarts the extra seeds' tasks if the download moves to the sources of job `next`. That is needed because an
     /// extra seed gets its share of the source with its task assignment.
     fn restart_extra_seeds(&mut self, model: &ModelRef, next: &JobId) {
-        let (state, placements) = (&*self.state, &self.state.data.models[model].artifact.placements);
+        let (state, placements) = (&*self.state, &self.state.data.models[model].version.placements);
         let sources = |id| state.job(id).map(|job| job.sources);
         let downloads = placements
             .values()

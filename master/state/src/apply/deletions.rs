@@ -56,7 +56,7 @@ impl Apply<'_> {
             );
             let record = self.model_record(model);
             record.prune = Some(crate::deletion::Prune {
-                attempt: record.artifact.attempts,
+                attempt: record.version.attempts,
                 unused_since_ms,
             });
             if self.state.can_forget(model) {
@@ -72,7 +72,7 @@ impl Apply<'_> {
             let pending = self.state.index.deleting_nodes.get(model);
             deletion.nodes.extend(pending.into_iter().flatten().cloned());
         }
-        let attempt = self.state.data.models[model].artifact.attempts + 1;
+        let attempt = self.state.data.models[model].version.attempts + 1;
         for node in deletion.nodes {
             let key = (node.clone(), model.clone());
             let tombstones = &mut self.state.data.tombstones;
@@ -83,9 +83,9 @@ impl Apply<'_> {
                 continue;
             }
             tombstones.insert(key, Tombstone { attempt, eviction });
-            let artifact = self.artifact_mut(model);
-            artifact.attempts = attempt;
-            artifact.placements.remove(&node);
+            let version = self.model_version_mut(model);
+            version.attempts = attempt;
+            version.placements.remove(&node);
             self.state.index.remove_placement(model, &node);
             self.state.index.add_tombstone(model, &node);
         }

@@ -33,7 +33,10 @@ impl Apply<'_> {
         failure: &Failure,
         verified_bytes: Option<u64>,
     ) {
-        let placement = self.state.artifact(model).and_then(|it| it.placements.get(node));
+        let placement = self
+            .state
+            .model_version(model)
+            .and_then(|it| it.placements.get(node));
         let Some(placement) = placement
             .filter(|p| p.state == PlacementState::Acquiring)
             .cloned()
@@ -42,7 +45,7 @@ impl Apply<'_> {
         };
         // The node must not count as running a task while its jobs are evaluated.
         self.set_placement_state(model, node, PlacementState::Failed);
-        self.artifact_mut(model).end_download(node);
+        self.model_version_mut(model).end_download(node);
         if let Some(sources) = placement.sources {
             self.note_source_fault(model, node, sources, failure, verified_bytes > Some(0));
         }
@@ -53,7 +56,7 @@ impl Apply<'_> {
             failure,
             cause: self.cause.take().unwrap_or_else(|| Cause::new(&failure.code, "")),
             verified_bytes,
-            is_available: self.state.is_available(&self.state.data.models[model].artifact),
+            is_available: self.state.is_available(&self.state.data.models[model].version),
         };
         self.warn_of_failed_network_download(&attempt);
         let jobs = self.live_jobs(model);

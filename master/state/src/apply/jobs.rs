@@ -72,8 +72,8 @@ impl Apply<'_> {
     pub(super) fn count_staged(&mut self, id: &JobId, node: &NodeId) {
         let record = &self.state.data.models[&self.state.data.jobs[id].job.model];
         let (total, placement) = (
-            record.artifact.total_size_bytes,
-            record.artifact.placements[node].clone(),
+            record.version.total_size_bytes,
+            record.version.placements[node].clone(),
         );
         let doubt = record.extra_digests.as_ref().and_then(checksum_warning);
         let is_in_doubt = match record.extra_digests {
@@ -142,7 +142,7 @@ impl Apply<'_> {
     /// Updates the path in the job's view of a staged copy, in case the node's store has moved.
     pub(super) fn update_path(&mut self, id: &JobId, node: &NodeId) {
         let job = &self.state.data.jobs[id].job;
-        let placements = &self.state.data.models[&job.model].artifact.placements;
+        let placements = &self.state.data.models[&job.model].version.placements;
         if let Some(at) = job.position(node)
             && job.views[at].effective_state() == PlacementState::Staged
             && let Some(path) = placements.get(node).and_then(|it| it.local_path.clone())
@@ -171,7 +171,7 @@ impl Apply<'_> {
 
     /// Abandons the model's downloads that belong to no live job.
     pub(super) fn release_downloads(&mut self, model: &ModelRef) {
-        for node in Vec::from_iter(self.state.data.models[model].artifact.downloaders().cloned()) {
+        for node in Vec::from_iter(self.state.data.models[model].version.downloaders().cloned()) {
             self.release_placement(model, &node);
         }
         self.mark(model);
@@ -207,11 +207,11 @@ impl Apply<'_> {
 
     /// Recomputes the status of a model version's live jobs after its placements or nodes changed.
     pub(super) fn evaluate(&mut self, model: &ModelRef, jobs: Vec<JobId>) {
-        let Some(artifact) = self.state.artifact(model) else {
+        let Some(version) = self.state.model_version(model) else {
             return;
         };
-        let available = self.state.is_available(artifact);
-        let acquiring = artifact.acquiring.clone();
+        let available = self.state.is_available(version);
+        let acquiring = version.acquiring.clone();
         for id in jobs {
             if available && !self.state.data.jobs[&id].job.seeded {
                 let job = self.job_mut(&id);
@@ -325,7 +325,10 @@ impl Apply<'_> {
             let now = self.now;
             self.set_unwanted_since(&job.model, Some(now));
         }
-        let downloading = self.state.artifact(&job.model).filter(|a| a.acquiring.is_some());
+        let downloading = self
+            .state
+            .model_version(&job.model)
+            .filter(|a| a.acquiring.is_some());
         let downloaders = Vec::from_iter(downloading.into_iter().flat_map(|a| a.downloaders()).cloned());
         for node in job.nodes().chain(&downloaders) {
             self.release_placement(&job.model, node);
@@ -337,9 +340,9 @@ impl Apply<'_> {
         let Some(record) = self.state.data.models.get_mut(model) else {
             return;
         };
-        let artifact = &mut record.make_mut().artifact;
-        let before = std::mem::replace(&mut artifact.unwanted_since_ms, since);
-        self.state.index.set_unwanted(model, before, artifact);
+        let version = &mut record.make_mut().version;
+        let before = std::mem::replace(&mut version.unwanted_since_ms, since);
+        self.state.index.set_unwanted(model, before, version);
     }
 
     pub(super) fn cancel_job(&mut self, id: &JobId, progress: &[(u32, u64)]) -> Reply {
@@ -396,8 +399,8 @@ impl Apply<'_> {
                 continue;
             };
             let model = job.model.clone();
-            let artifact = &self.state.data.models[&model].artifact;
-            if job.seed == *node && artifact.acquiring.is_none() && !self.state.is_available(artifact) {
+            let version = &self.state.data.models[&model].version;
+            if job.seed == *node && version.acquiring.is_none() && !self.state.is_available(version) {
                 self.fail_job(id, &format!("seed {node} failed: {reason}"), cause.as_ref());
             } else {
                 self.fail_view(id, node, reason, cause.as_ref());

@@ -351,7 +351,7 @@ impl Apply<'_> {
             for model in Vec::from_iter(self.state.wanted_models().cloned()) {
                 if let Some(manifest) = self
                     .state
-                    .manifest(&self.state.data.models[&model].artifact.manifest)
+                    .manifest(&self.state.data.models[&model].version.manifest)
                 {
                     self.note_unknown_digests(&model, &manifest);
                 }
@@ -427,8 +427,8 @@ impl Apply<'_> {
         &mut self.job_record(id).job
     }
 
-    fn artifact_mut(&mut self, model: &ModelRef) -> &mut ModelVersion {
-        &mut self.model_record(model).artifact
+    fn model_version_mut(&mut self, model: &ModelRef) -> &mut ModelVersion {
+        &mut self.model_record(model).version
     }
 }
 

@@ -25,7 +25,7 @@ fn fingerprint(manifest: Digest) -> Fingerprint {
 
 impl Apply<'_> {
     /// Creates a model version, or a new generation of one that was never sealed and has no live job.
-    pub(super) fn put_artifact(
+    pub(super) fn put_model_version(
         &mut self,
         manifest: &Manifest,
         (digest, bytes): Resolved,
@@ -37,12 +37,12 @@ impl Apply<'_> {
             (self.state.data.floor_generation, self.state.data.floor_attempt);
         let old = self.remove_model(model);
         if let Some(old) = &old {
-            generation = generation.max(old.artifact.generation);
-            attempts = attempts.max(old.artifact.attempts);
+            generation = generation.max(old.version.generation);
+            attempts = attempts.max(old.version.attempts);
         }
         self.recall_version(digest);
         self.refer(digest, &bytes);
-        let artifact = ModelVersion {
+        let version = ModelVersion {
             generation: generation + 1,
             manifest: digest,
             total_size_bytes: manifest.total_size_bytes,
@@ -56,7 +56,7 @@ impl Apply<'_> {
             placements: BTreeMap::new(),
             unwanted_since_ms: None,
         };
-        let mut record = ModelRecord::new(artifact);
+        let mut record = ModelRecord::new(version);
         if let Some(old) = old {
             (record.provenance, record.payer) = (old.provenance.clone(), old.payer.clone());
             self.state.index.set_payer(model, None, old.payer.as_ref());
@@ -67,7 +67,7 @@ impl Apply<'_> {
     /// Records that a caller has requested the model. A model without a record yet gets that time from its first job
     /// instead.
     pub(super) fn note_request(&mut self, model: &ModelRef) {
-        if self.state.has_guards() && self.state.artifact(model).is_some() {
+        if self.state.has_guards() && self.state.model_version(model).is_some() {
             self.model_record(model).requested_ms = Some(self.now);
         }
     }
@@ -97,18 +97,21 @@ impl Apply<'_> {
             Some(pin) => Provenance::Superseded(pin),
             None => Provenance::Adopted(node.clone()),
         };
-        self.put_artifact(&manifest, (digest, bytes), block_size, seal.algorithm);
+        self.put_model_version(&manifest, (digest, bytes), block_size, seal.algorithm);
         let now = self.now;
-        let artifact = self.artifact_mut(model);
-        (artifact.seal, artifact.unwanted_since_ms) = (Some(*seal), Some(now));
+        let version = self.model_version_mut(model);
+        (version.seal, version.unwanted_since_ms) = (Some(*seal), Some(now));
         self.set_provenance(model, Some(provenance));
         self.add_version(model);
         Ok(())
     }
 
     pub(super) fn forget_unused_model(&mut self, model: &ModelRef, generation: u64) -> Result<(), Reply> {
-        let artifact = self.state.artifact(model).filter(|a| a.generation == generation);
-        artifact.ok_or(Reply::ModelNotFound)?;
+        let version = self
+            .state
+            .model_version(model)
+            .filter(|a| a.generation == generation);
+        version.ok_or(Reply::ModelNotFound)?;
         if !self.state.can_forget(model) {
             return Err(stale("something refers to the model"));
         }
@@ -122,15 +125,15 @@ impl Apply<'_> {
         let Some(record) = self.remove_model(model) else {
             return;
         };
-        let (data, artifact) = (&mut self.state.data, &record.artifact);
-        data.floor_attempt = data.floor_attempt.max(artifact.attempts);
-        data.floor_generation = data.floor_generation.max(artifact.generation);
+        let (data, version) = (&mut self.state.data, &record.version);
+        data.floor_attempt = data.floor_attempt.max(version.attempts);
+        data.floor_generation = data.floor_generation.max(version.generation);
         if let Some(Provenance::Superseded(pin)) = &record.provenance
             && let Some(pin) = data.pins.get_mut(pin)
         {
             let versions = pin.make_mut().forgotten.get_or_insert_default();
             versions.drain(..versions.len().saturating_sub(MAX_FORGOTTEN_VERSIONS - 1));
-            versions.push(fingerprint(artifact.manifest));
+            versions.push(fingerprint(version.manifest));
         }
         self.release_version(model, is_pruned);
     }
@@ -138,15 +141,15 @@ impl Apply<'_> {
     /// Takes the record out of the state and its indexes.
     fn remove_model(&mut self, model: &ModelRef) -> Option<Shared<ModelRecord>> {
         let record = self.state.data.models.remove(model)?;
-        for node in record.artifact.placements.keys() {
+        for node in record.version.placements.keys() {
             self.state.index.remove_placement(model, node);
         }
-        if let Some(at) = record.artifact.unwanted_since_ms {
+        if let Some(at) = record.version.unwanted_since_ms {
             self.state.index.unwanted.remove(&(at, model.clone()));
         }
         self.state.index.pushed.remove(model);
         self.state.index.set_payer(model, record.payer.as_ref(), None);
-        self.release(&record.artifact.manifest);
+        self.release(&record.version.manifest);
         record
             .origin
             .iter()
@@ -195,9 +198,7 @@ impl Apply<'_> {
         let is_of_source = is_wrong
             || matches!(code, Some(Code::SizeMismatch | Code::SourceNotFound))
             || (has_read && failure.code.starts_with("source_"));
-        let job = self.state.data.models[model].artifact.placements[node]
-            .job
-            .clone();
+        let job = self.state.data.models[model].version.placements[node].job.clone();
         let Some(job) = job.filter(|_| is_of_source && self.state.has_rollouts()) else {
             return;
         };

@@ -351,7 +351,7 @@ impl Apply<'_> {
     /// the commits that had them before, unless pull-through resolved this commit and the version was not `deleted`.
     pub(super) fn release_version(&mut self, model: &ModelRef, deleted: bool) {
         let state = &*self.state;
-        if state.artifact(model).is_some() || state.pins_of(model).next().is_some() {
+        if state.model_version(model).is_some() || state.pins_of(model).next().is_some() {
             return;
         }
         self.remove_version(&state.data.names.key(model), model, deleted);

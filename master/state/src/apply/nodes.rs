@@ -110,8 +110,8 @@ impl Apply<'_> {
         };
         for model in models {
             self.end_attempt(&model, id, &failure, Some(0));
-            let artifact = self.artifact_mut(&model);
-            artifact.placements.remove(id);
+            let version = self.model_version_mut(&model);
+            version.placements.remove(id);
             self.state.index.remove_placement(&model, id);
             self.mark(&model);
         }
@@ -324,7 +324,7 @@ impl Apply<'_> {
         } else if let Some(model) = self.state.only_copies(id).next().filter(|_| !force) {
             let has_it = |other: &&NodeId| *other != id && self.state.is_staged(model, other);
             match self.state.data.models[model]
-                .artifact
+                .version
                 .placements
                 .keys()
                 .find(has_it)
@@ -348,7 +348,7 @@ impl Apply<'_> {
     pub(super) fn forget_node(&mut self, id: &NodeId) {
         self.forget_roles(id);
         for model in Vec::from_iter(self.state.models_on(id).cloned()) {
-            self.artifact_mut(&model).placements.remove(id);
+            self.model_version_mut(&model).placements.remove(id);
             self.state.index.remove_placement(&model, id);
         }
         let data = &mut self.state.data;

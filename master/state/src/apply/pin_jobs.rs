@@ -26,7 +26,7 @@ impl Apply<'_> {
             .ok_or(Reply::ModelNotFound)?
             .clone();
         // Unlike a caller's job, this one does not protect the model's last copy permanently.
-        let provenance = match self.state.artifact(&create.model) {
+        let provenance = match self.state.model_version(&create.model) {
             Some(known) if known.manifest == version.content.manifest => {
                 self.state.provenance(&create.model).cloned()
             }

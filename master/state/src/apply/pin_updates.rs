@@ -160,8 +160,10 @@ impl State {
 
     fn pin_version(&self, name: &str, content: &PinContent) -> Result<PinVersion, Reply> {
         let model = &content.model;
-        let other = self.artifact(model).filter(|a| a.manifest != content.manifest);
-        let conflict = other.and_then(|artifact| self.content_conflict(model, artifact));
+        let other = self
+            .model_version(model)
+            .filter(|a| a.manifest != content.manifest);
+        let conflict = other.and_then(|version| self.content_conflict(model, version));
         if let Some(detail) = conflict.or_else(|| self.pin_conflict(model, content.manifest, Some(name))) {
             return Err(Reply::ArtifactConflict { detail });
         }
@@ -183,8 +185,8 @@ impl State {
                 .any(|job| self.job(&job.id).is_some_and(|job| job.is_live()))
         };
         let is_staged = || {
-            self.artifact(&version.content.model)
-                .is_some_and(|artifact| self.is_available(artifact))
+            self.model_version(&version.content.model)
+                .is_some_and(|model_version| self.is_available(model_version))
         };
         rollout.has_overtaken
             && !rollout.terms.holds(pin)

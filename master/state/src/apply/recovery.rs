@@ -25,9 +25,9 @@ impl Apply<'_> {
         let lower = data
             .models
             .iter()
-            .filter(|(_, record)| record.artifact.attempts < floor);
+            .filter(|(_, record)| record.version.attempts < floor);
         for model in Vec::from_iter(lower.map(|(model, _)| model.clone())) {
-            self.artifact_mut(&model).attempts = floor;
+            self.model_version_mut(&model).attempts = floor;
         }
         Reply::Done
     }
@@ -50,16 +50,16 @@ impl Apply<'_> {
         }
         let models: Vec<ModelRef> = self.state.data.models.keys().cloned().collect();
         for model in models {
-            let artifact = self.artifact_mut(&model);
+            let version = self.model_version_mut(&model);
             let mut renewed = Vec::new();
-            for (node, placement) in &mut artifact.placements {
+            for (node, placement) in &mut version.placements {
                 if placement.state == PlacementState::Acquiring {
-                    artifact.attempts += 1;
+                    version.attempts += 1;
                     placement.fence = Fence {
                         recovery_epoch: epoch,
-                        attempt: artifact.attempts,
+                        attempt: version.attempts,
                     };
-                    renewed.push((node.clone(), placement.kind, artifact.attempts, placement.whole));
+                    renewed.push((node.clone(), placement.kind, version.attempts, placement.whole));
                 }
             }
             let jobs = if renewed.is_empty() {

@@ -11,13 +11,13 @@ use mooncake_proto::{
 impl Apply<'_> {
     /// Checks a report's generation, incarnation and fencing token. Without a placement, the token must be the default.
     pub(super) fn check_report(&self, report: &ReportId) -> Result<(), Reply> {
-        let Some(artifact) = self.state.artifact(&report.model) else {
+        let Some(version) = self.state.model_version(&report.model) else {
             return Err(stale("there is no such artifact"));
         };
-        if artifact.generation != report.generation {
+        if version.generation != report.generation {
             return Err(stale(format!(
                 "the artifact's generation is {}, not {}",
-                artifact.generation, report.generation
+                version.generation, report.generation
             )));
         }
         let Some(node) = self.state.node(&report.node) else {
@@ -33,7 +33,7 @@ impl Apply<'_> {
         if self.state.break_fence {
             return Ok(());
         }
-        let fence = artifact
+        let fence = version
             .placements
             .get(&report.node)
             .map_or(Fence::default(), |p| p.fence);
@@ -49,8 +49,8 @@ impl Apply<'_> {
     /// Like `check_report`, but the placement must exist.
     fn check_task_report(&self, report: &ReportId) -> Result<&Placement, Reply> {
         self.check_report(report)?;
-        let artifact = &self.state.data.models[&report.model].artifact;
-        artifact
+        let version = &self.state.data.models[&report.model].version;
+        version
             .placements
             .get(&report.node)
             .ok_or_else(|| stale("no attempt was ever authorised there"))
@@ -77,15 +77,15 @@ impl Apply<'_> {
         if placement.kind != TaskKind::Acquire {
             return stale("the attempt is no download");
         }
-        let artifact = &self.state.data.models[&report.model].artifact;
-        if placement.whole && artifact.seal == Some(*seal) {
+        let version = &self.state.data.models[&report.model].version;
+        if placement.whole && version.seal == Some(*seal) {
             return Reply::Done;
         }
         if placement.state != PlacementState::Acquiring {
             return stale("the attempt has ended");
         }
         let (model, node) = (&report.model, &report.node);
-        if let Some(failure) = refuse_seal(artifact, seal, node) {
+        if let Some(failure) = refuse_seal(version, seal, node) {
             self.end_attempt(model, node, &failure, Some(0));
             return Reply::Done;
         }
@@ -94,14 +94,14 @@ impl Apply<'_> {
         record.source_fault = None;
         // Only the first download is known to have read every byte from the location that it reports. A later one may
         // have reused bytes that it already had.
-        if record.artifact.seal.is_none() {
+        if record.version.seal.is_none() {
             record.bucket_location = bucket_location.cloned();
             record.extra_digests = extra_digests.cloned().or(record.extra_digests.take());
         }
-        let artifact = self.artifact_mut(model);
-        artifact.seal = Some(*seal);
-        artifact.end_download(node);
-        let total = artifact.total_size_bytes;
+        let version = self.model_version_mut(model);
+        version.seal = Some(*seal);
+        version.end_download(node);
+        let total = version.total_size_bytes;
         self.placement_mut(model, node).whole = true;
         self.add_version(model);
         for id in self.live_jobs(model) {
@@ -132,11 +132,11 @@ impl Apply<'_> {
         if state == PlacementState::Staged {
             return Reply::Done;
         }
-        let artifact = &self.state.data.models[&report.model].artifact;
-        if artifact.seal.is_none() {
+        let version = &self.state.data.models[&report.model].version;
+        if version.seal.is_none() {
             return stale("the artifact is not sealed: nothing can have been published under it");
         }
-        if artifact.seal != Some(*seal) {
+        if version.seal != Some(*seal) {
             if state != PlacementState::Acquiring {
                 return stale("the attempt has ended");
             }
@@ -232,11 +232,11 @@ impl Apply<'_> {
             return reply;
         }
         let (model, node) = (&report.model, &report.node);
-        let artifact = &self.state.data.models[model].artifact;
-        if artifact.seal != Some(*seal) {
+        let version = &self.state.data.models[model].version;
+        if version.seal != Some(*seal) {
             return stale("the artifact is not sealed with this root");
         }
-        if artifact
+        if version
             .placements
             .get(node)
             .is_some_and(|p| p.state == PlacementState::Staged)
@@ -252,7 +252,7 @@ impl Apply<'_> {
         if self.state.is_deleting(model, node) {
             return stale("the copy is being deleted");
         }
-        let placements = &mut self.artifact_mut(model).placements;
+        let placements = &mut self.model_version_mut(model).placements;
         placements
             .entry(node.clone())
             .or_insert_with(|| Placement::new(report.incarnation));
@@ -348,7 +348,7 @@ impl Apply<'_> {
         let (model, node) = (&report.model, &report.node);
         if self.state.is_deleting(model, node)
             || self.state.data.models[model]
-                .artifact
+                .version
                 .placements
                 .contains_key(node)
         {
@@ -358,7 +358,7 @@ impl Apply<'_> {
             last_error: Some(reason.to_owned()),
             ..Placement::new(report.incarnation)
         };
-        self.artifact_mut(model)
+        self.model_version_mut(model)
             .placements
             .insert(node.clone(), placement);
         self.set_placement_state(model, node, PlacementState::Failed);
@@ -383,7 +383,7 @@ impl Apply<'_> {
         by_attempt: bool,
     ) {
         self.downloaded(model, node);
-        self.artifact_mut(model).end_download(node);
+        self.model_version_mut(model).end_download(node);
         self.set_placement_state(model, node, PlacementState::Staged);
         let placement = self.placement_mut(model, node);
         placement.whole = true;
@@ -408,21 +408,21 @@ impl Apply<'_> {
 }
 
 /// Why a download's seal is refused.
-fn refuse_seal(artifact: &ModelVersion, seal: &Seal, node: &NodeId) -> Option<Failure> {
-    if seal.block_size_bytes != artifact.block_size_bytes || seal.algorithm != artifact.algorithm {
+fn refuse_seal(version: &ModelVersion, seal: &Seal, node: &NodeId) -> Option<Failure> {
+    if seal.block_size_bytes != version.block_size_bytes || seal.algorithm != version.algorithm {
         return Some(Failure {
             code: "seal_mismatch".into(),
             message: format!(
                 "node {node} computed its digests over blocks of {} bytes with {}, ordered were {} and {}; is it of another version?",
                 seal.block_size_bytes,
                 seal.algorithm.name(),
-                artifact.block_size_bytes,
-                artifact.algorithm.name()
+                version.block_size_bytes,
+                version.algorithm.name()
             ),
             retryable: false,
         });
     }
-    match artifact.seal {
+    match version.seal {
         Some(sealed) if sealed != *seal => Some(Failure {
             code: "source_changed".into(),
             message: format!(

@@ -105,13 +105,13 @@ impl Apply<'_> {
         if let Some(detail) = self.state.pin_conflict(&create.model, manifest_digest, None) {
             return Reply::ArtifactConflict { detail };
         }
-        let known = self.state.artifact(&create.model);
+        let known = self.state.model_version(&create.model);
         let is_known = known.is_some_and(|known| known.manifest == manifest_digest);
         if !is_known {
             if let Some(detail) = known.and_then(|other| self.state.content_conflict(&create.model, other)) {
                 return Reply::ArtifactConflict { detail };
             }
-            self.put_artifact(
+            self.put_model_version(
                 &manifest,
                 (manifest_digest, manifest_bytes),
                 create.block_size_bytes,
@@ -195,9 +195,9 @@ impl Apply<'_> {
 
     /// Refuses a job that lost a race with a deletion or a drain.
     fn check_options(&self, create: &CreateJob, options: &JobOptions) -> Result<(), Reply> {
-        let artifact = self.state.artifact(&create.model);
-        let has_copy = |node| artifact.is_some_and(|a| a.placements.contains_key(node));
-        if (options.generation.is_some() && options.generation != artifact.map(|a| a.generation))
+        let version = self.state.model_version(&create.model);
+        let has_copy = |node| version.is_some_and(|a| a.placements.contains_key(node));
+        if (options.generation.is_some() && options.generation != version.map(|a| a.generation))
             || (options.existing_copies && !create.targets.iter().all(has_copy))
         {
             return Err(Reply::ModelNotFound);
@@ -249,11 +249,11 @@ impl Apply<'_> {
         sources: Digest,
     ) {
         let now = self.now;
-        let artifact = &self.state.data.models[&create.model].artifact;
+        let version = &self.state.data.models[&create.model].version;
         let mut job = Job {
             request_digest: create.request_digest,
             model: create.model.clone(),
-            generation: artifact.generation,
+            generation: version.generation,
             manifest: manifest_digest,
             sources,
             seed: create.seed.clone(),
@@ -288,7 +288,7 @@ impl Apply<'_> {
         // new job. Earlier cluster versions evaluate them all.
         let is_staged = self
             .state
-            .is_available(&self.state.data.models[&create.model].artifact);
+            .is_available(&self.state.data.models[&create.model].version);
         if is_staged
             && create.targets.contains(&create.seed)
             && self.state.cluster_version() >= crate::history::versions::REBUILD_CLUSTER_VERSION
@@ -311,8 +311,8 @@ impl Apply<'_> {
                 self.fail_view(id, node, &message, None);
                 continue;
             }
-            let artifact = &self.state.data.models[&job.model].artifact;
-            let Some(placement) = artifact
+            let version = &self.state.data.models[&job.model].version;
+            let Some(placement) = version
                 .placements
                 .get(node)
                 .filter(|p| p.incarnation == record.incarnation)
@@ -383,10 +383,10 @@ impl Apply<'_> {
     fn note_source(&mut self, id: &JobId) {
         let job = &self.state.data.jobs[id].clone().job;
         let model = &job.model;
-        let reuses = self.state.is_available(&self.state.data.models[model].artifact)
+        let reuses = self.state.is_available(&self.state.data.models[model].version)
             || self.state.live_jobs_of(model).any(|(other, _)| other != id);
         let origin = self.state.origin_sources(model);
-        if origin.is_none() || self.state.data.models[model].artifact.seal.is_none() && !reuses {
+        if origin.is_none() || self.state.data.models[model].version.seal.is_none() && !reuses {
             self.set_origin(model, job.sources, &job.seed);
         }
         let unchecked = job.warnings.iter().any(|w| w.is(WarningCode::ChecksumNotChecked));

@@ -74,7 +74,7 @@ pub(super) fn decode(bytes: &[u8], version: u8) -> Result<Data, CodecError> {
     (data.floor_incarnation, data.floor_attempt, data.floor_generation) = input.value()?;
     *nodes = input.table(|node| Shared::new(NodeRecord::new(node)))?;
     data.blobs = input.table(|blob| blob)?;
-    *models = input.table(|artifact| Shared::new(ModelRecord::new(artifact)))?;
+    *models = input.table(|model_version| Shared::new(ModelRecord::new(model_version)))?;
     *jobs = input.table(|job| Shared::new(JobRecord::new(job)))?;
     data.past_jobs = input.table(|job| job)?;
     if version >= 2 {

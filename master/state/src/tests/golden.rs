@@ -651,7 +651,7 @@ fn snapshots_are_frozen() {
     let read = check_snapshot(SNAPSHOT, &state());
     assert_eq!(read.jobs().count(), 2);
     assert!(read.past_job(&job()).is_some());
-    assert!(read.artifact(&model()).unwrap().seal.is_some());
+    assert!(read.model_version(&model()).unwrap().seal.is_some());
     let read = check_snapshot(SNAPSHOT_2, &prioritised());
     let priorities: Vec<_> = read.jobs().map(|(id, job)| (id.as_str(), job.priority)).collect();
     assert_eq!(priorities, [("second", 0), ("third", 0), ("urgent", 7)]);

@@ -65,18 +65,18 @@ pub fn indexes_match(state: &State) -> Check {
 /// names a running download if there is one.
 pub fn one_download(state: &State) -> Check {
     let has_networks = state.cluster_version() >= crate::history::versions::NETWORKS_CLUSTER_VERSION;
-    for (model, artifact) in state.artifacts() {
-        let running = Vec::from_iter(artifact.downloaders());
-        let is_recorded = artifact
+    for (model, version) in state.model_versions() {
+        let running = Vec::from_iter(version.downloaders());
+        let is_recorded = version
             .acquiring
             .as_ref()
             .map_or(running.is_empty(), |node| running.contains(&node));
         ensure(
-            is_recorded && (running.len() <= 1 || (has_networks && artifact.seal.is_some())),
+            is_recorded && (running.len() <= 1 || (has_networks && version.seal.is_some())),
             || {
                 format!(
                     "{model}: downloads run on {running:?}, recorded is {:?}",
-                    artifact.acquiring
+                    version.acquiring
                 )
             },
         )?;
@@ -158,7 +158,7 @@ fn counted_copies_exist(state: &State) -> Check {
             let is_counted = view.effective_state() == PlacementState::Staged && state.node(node).is_some();
             let path = || {
                 state
-                    .artifact(&job.model)?
+                    .model_version(&job.model)?
                     .placements
                     .get(node)?
                     .local_path
@@ -199,19 +199,19 @@ pub fn failed_says_why(state: &State) -> Check {
 
 /// No copy is staged or marked `whole` before the seal is committed.
 pub fn staged_is_sealed(state: &State) -> Check {
-    for (model, artifact) in state.artifacts() {
-        let held = artifact
+    for (model, version) in state.model_versions() {
+        let held = version
             .placements
             .values()
             .any(|p| p.whole || p.state == PlacementState::Staged);
-        ensure(!held || artifact.seal.is_some(), || {
+        ensure(!held || version.seal.is_some(), || {
             format!("{model} is held but not sealed")
         })?;
     }
     for (id, job) in state.jobs() {
         let staged = job.views.iter().any(|v| v.state == PlacementState::Staged);
         let sealed = state
-            .artifact(&job.model)
+            .model_version(&job.model)
             .is_some_and(|a| a.seal.is_some() && a.generation == job.generation);
         let deleted =
             state.has_lifecycle() && !job.is_live() && job.generation <= state.data.floor_generation;
@@ -237,8 +237,8 @@ pub fn live_jobs_can_end(state: &State) -> Check {
                 format!("job {id} waits for {node}, which is down")
             })?;
         }
-        let artifact = state.artifact(&job.model);
-        let same = artifact.is_some_and(|a| a.generation == job.generation && a.manifest == job.manifest);
+        let version = state.model_version(&job.model);
+        let same = version.is_some_and(|a| a.generation == job.generation && a.manifest == job.manifest);
         ensure(same, || format!("job {id}: its artifact is gone"))?;
         ensure(state.blob(&job.manifest).is_some(), || {
             format!("job {id}: its manifest is gone")
@@ -247,7 +247,7 @@ pub fn live_jobs_can_end(state: &State) -> Check {
             format!("job {id}: its sources are gone")
         })?;
         if !job.seeded {
-            let acquiring = artifact.and_then(|a| a.acquiring.as_ref());
+            let acquiring = version.and_then(|a| a.acquiring.as_ref());
             let seed = job.position(&job.seed).map(|at| job.views[at].state);
             let stuck = seed == Some(PlacementState::Failed) && acquiring.is_none();
             ensure(!stuck, || format!("job {id}: nobody will acquire for it"))?;
@@ -259,8 +259,8 @@ pub fn live_jobs_can_end(state: &State) -> Check {
 /// A task runs only while a live job needs it (the planner revokes it on the node otherwise), and only running or staged
 /// placements reserve space.
 pub fn tasks_are_wanted(state: &State) -> Check {
-    for (model, artifact) in state.artifacts() {
-        for (node, placement) in &artifact.placements {
+    for (model, version) in state.model_versions() {
+        for (node, placement) in &version.placements {
             let runs = placement.state == PlacementState::Acquiring;
             ensure(!runs || state.is_wanted(model, node, placement), || {
                 format!("{model} on {node}: {placement:?} runs for nobody")
@@ -277,11 +277,11 @@ pub fn tasks_are_wanted(state: &State) -> Check {
 /// A model version's attempt numbers are distinct, so that fencing tokens identify attempts, and none exceeds its
 /// counter.
 pub fn attempts_are_distinct(state: &State) -> Check {
-    for (model, artifact) in state.artifacts() {
+    for (model, version) in state.model_versions() {
         let mut seen = std::collections::BTreeSet::new();
-        for (node, placement) in artifact.placements.iter().filter(|(_, p)| p.fence.attempt > 0) {
+        for (node, placement) in version.placements.iter().filter(|(_, p)| p.fence.attempt > 0) {
             let new = seen.insert(placement.fence.attempt);
-            ensure(new && placement.fence.attempt <= artifact.attempts, || {
+            ensure(new && placement.fence.attempt <= version.attempts, || {
                 format!("{model} on {node}: {placement:?}")
             })?;
             ensure(placement.fence.recovery_epoch <= state.recovery_epoch(), || {
@@ -294,8 +294,8 @@ pub fn attempts_are_distinct(state: &State) -> Check {
 
 /// No placement belongs to an earlier incarnation of its node.
 pub fn incarnations_match(state: &State) -> Check {
-    for (model, artifact) in state.artifacts() {
-        for (node, placement) in &artifact.placements {
+    for (model, version) in state.model_versions() {
+        for (node, placement) in &version.placements {
             let current = state.node(node).map(|n| n.incarnation);
             ensure(current == Some(placement.incarnation), || {
                 format!(
@@ -323,7 +323,7 @@ pub fn priorities_can_be_kept(state: &State) -> Check {
 pub fn deleted_copies_are_unplaced(state: &State) -> Check {
     for (node, model, _) in state.tombstones() {
         let placed = state
-            .artifact(model)
+            .model_version(model)
             .is_some_and(|a| a.placements.contains_key(node));
         ensure(!placed && state.node(node).is_some(), || {
             format!("{model} on {node}: the tombstone has a placement, or no node")
@@ -336,7 +336,7 @@ pub fn deleted_copies_are_unplaced(state: &State) -> Check {
 /// commit that had the name before.
 fn names_have_subjects(state: &State) -> Check {
     let names = &state.data.names;
-    let exists = |model| state.artifact(model).is_some() || state.pins_of(model).next().is_some();
+    let exists = |model| state.model_version(model).is_some() || state.pins_of(model).next().is_some();
     let holds = names.records.iter().all(|(key, record)| {
         (record.resolved.is_some() || !record.versions.is_empty())
             && record
@@ -412,8 +412,8 @@ pub fn blobs_are_right(state: &State) -> Check {
             })?;
         }
     }
-    for (model, artifact) in state.artifacts() {
-        for (node, placement) in &artifact.placements {
+    for (model, version) in state.model_versions() {
+        for (node, placement) in &version.placements {
             ensure(placement.sources.is_some() == placement.is_downloading(), || {
                 format!("{model} on {node}: {placement:?} has the wrong sources")
             })?;
@@ -490,9 +490,9 @@ pub fn views_only_advance(before: &State, after: &State) -> Check {
 
 /// A seal never changes: a second root digest is refused, and sealed content is never replaced.
 pub fn seals_are_final(before: &State, after: &State) -> Check {
-    for (model, old) in before.artifacts().filter(|(_, a)| a.seal.is_some()) {
+    for (model, old) in before.model_versions().filter(|(_, a)| a.seal.is_some()) {
         // A missing model is allowed here: `check_command` verifies that only a deletion removes one.
-        let kept = after.artifact(model).map_or(after.has_lifecycle(), |new| {
+        let kept = after.model_version(model).map_or(after.has_lifecycle(), |new| {
             (new.seal, new.manifest, new.generation) == (old.seal, old.manifest, old.generation)
         });
         ensure(kept, || format!("the seal of {model} changed"))?;
@@ -503,8 +503,8 @@ pub fn seals_are_final(before: &State, after: &State) -> Check {
 /// Attempts, generations and incarnations never decrease. Nodes refuse fencing tokens below those that they have obeyed,
 /// so a reused attempt number would be refused forever, or mistaken for the old attempt.
 pub fn attempts_only_grow(before: &State, after: &State) -> Check {
-    for (model, old) in before.artifacts() {
-        let (attempts, generation) = match after.artifact(model) {
+    for (model, old) in before.model_versions() {
+        let (attempts, generation) = match after.model_version(model) {
             Some(new) => (new.attempts, new.generation),
             None => (after.data.floor_attempt, after.data.floor_generation),
         };
@@ -540,10 +540,11 @@ pub fn check_command(before: &State, entry: &Entry, reply: &Reply, after: &State
         Mutation::DeleteModel { model, .. } | Mutation::ForgetModel { model, .. } => Some(model),
         _ => None,
     };
-    for (model, _) in before.artifacts().filter(|(_, a)| a.seal.is_some()) {
-        ensure(deleted == Some(model) || after.artifact(model).is_some(), || {
-            format!("{} removed the sealed {model}", entry.mutation.name())
-        })?;
+    for (model, _) in before.model_versions().filter(|(_, a)| a.seal.is_some()) {
+        ensure(
+            deleted == Some(model) || after.model_version(model).is_some(),
+            || format!("{} removed the sealed {model}", entry.mutation.name()),
+        )?;
     }
     ensure(!reply.is_refusal() || before.digest() == after.digest(), || {
         format!(
@@ -567,13 +568,13 @@ pub fn stale_reports_change_nothing(before: &State, entry: &Entry, after: &State
     else {
         return Ok(());
     };
-    let matches = before.artifact(&report.model).is_some_and(|artifact| {
-        let fence = artifact
+    let matches = before.model_version(&report.model).is_some_and(|version| {
+        let fence = version
             .placements
             .get(&report.node)
             .map(|p| p.fence)
             .unwrap_or_default();
-        artifact.generation == report.generation
+        version.generation == report.generation
             && fence == report.fence
             && before
                 .node(&report.node)

@@ -211,8 +211,8 @@ impl World {
     }
 
     fn next_attempt(&self, m: usize) -> (u64, u64) {
-        let artifact = self.state.artifact(&model(m)).unwrap();
-        (artifact.generation, artifact.attempts + 1)
+        let version = self.state.model_version(&model(m)).unwrap();
+        (version.generation, version.attempts + 1)
     }
 
     pub(crate) fn try_acquire(&mut self, job: usize, m: usize, i: usize) -> Reply {
@@ -254,13 +254,13 @@ impl World {
 
     /// The [`ReportId`] of the current attempt for model `m` on node `i`.
     pub(crate) fn report(&self, m: usize, i: usize) -> ReportId {
-        let artifact = self.state.artifact(&model(m)).unwrap();
+        let version = self.state.model_version(&model(m)).unwrap();
         ReportId {
             model: model(m),
-            generation: artifact.generation,
+            generation: version.generation,
             node: node(i),
             incarnation: self.state.node(&node(i)).unwrap().incarnation,
-            fence: artifact
+            fence: version
                 .placements
                 .get(&node(i))
                 .map(|p| p.fence)
@@ -328,7 +328,7 @@ impl World {
     }
 
     pub(crate) fn placement(&self, m: usize, i: usize) -> &Placement {
-        &self.state.artifact(&model(m)).unwrap().placements[&node(i)]
+        &self.state.model_version(&model(m)).unwrap().placements[&node(i)]
     }
 
     /// Runs a job to completion, so that model `m` is staged on `nodes`.

@@ -184,15 +184,15 @@ fn bits(mask: u8) -> Vec<usize> {
 }
 
 fn report(state: &State, at: &At) -> ReportId {
-    let artifact = state.artifact(&model(at.m));
-    let mut fence = artifact
+    let version = state.model_version(&model(at.m));
+    let mut fence = version
         .and_then(|a| a.placements.get(&node(at.i)))
         .map(|p| p.fence)
         .unwrap_or_default();
     fence.attempt = fence.attempt.wrapping_sub(at.fence_off);
     ReportId {
         model: model(at.m),
-        generation: artifact
+        generation: version
             .map_or(1, |a| a.generation)
             .wrapping_sub(at.generation_off),
         node: node(at.i),
@@ -223,7 +223,7 @@ pub(crate) fn resolve(op: &Op, state: &State, history: &[Command], now_ms: u64) 
     let incarnation = |i: usize| state.node(&node(i)).map_or(0, |n| n.incarnation);
     let next = |m: usize| {
         state
-            .artifact(&model(m))
+            .model_version(&model(m))
             .map_or((1, 1), |a| (a.generation, a.attempts + 1))
     };
     Some(match op {
@@ -295,12 +295,12 @@ pub(crate) fn resolve(op: &Op, state: &State, history: &[Command], now_ms: u64) 
             off,
         } => {
             let record = state.job(&job_id(*job))?;
-            let artifact = state.artifact(&record.model)?;
+            let model_version = state.model_version(&record.model)?;
             let target = other.map_or(record.seed.clone(), node);
             Command::AuthoriseAcquire {
                 model: record.model.clone(),
-                generation: artifact.generation,
-                attempt: artifact.attempts + 1 - off.min(&artifact.attempts),
+                generation: model_version.generation,
+                attempt: model_version.attempts + 1 - off.min(&model_version.attempts),
                 incarnation: state.node(&target).map_or(0, |n| n.incarnation),
                 node: target,
                 job: job_id(*job),
@@ -385,7 +385,7 @@ pub(crate) fn resolve(op: &Op, state: &State, history: &[Command], now_ms: u64) 
 
 /// The next step of a healthy cluster: authorise, seal, stage.
 fn proceed(state: &State, m: usize, root: usize, now_ms: u64) -> Option<Command> {
-    let artifact = state.artifact(&model(m))?;
+    let version = state.model_version(&model(m))?;
     let exact = |i: usize| At {
         m,
         i,
@@ -394,7 +394,7 @@ fn proceed(state: &State, m: usize, root: usize, now_ms: u64) -> Option<Command>
         incarnation_off: 0,
     };
     let index_of = |id: &NodeId| (0..NODES).find(|i| node(*i) == *id).expect("a node of the test");
-    if let Some(id) = &artifact.acquiring {
+    if let Some(id) = &version.acquiring {
         return resolve(
             &Op::Seal {
                 at: exact(index_of(id)),
@@ -405,7 +405,7 @@ fn proceed(state: &State, m: usize, root: usize, now_ms: u64) -> Option<Command>
             now_ms,
         );
     }
-    if !state.is_available(artifact) {
+    if !state.is_available(version) {
         let (id, _) = state.live_jobs_of(&model(m)).next()?;
         let job = id.as_str().strip_prefix("job-")?.parse().ok()?;
         return resolve(
@@ -419,7 +419,7 @@ fn proceed(state: &State, m: usize, root: usize, now_ms: u64) -> Option<Command>
             now_ms,
         );
     }
-    let running = artifact
+    let running = version
         .placements
         .iter()
         .find(|(_, p)| p.state == PlacementState::Acquiring);
@@ -589,9 +589,9 @@ fn generator_reaches_every_job_status() {
                     .is_some_and(|e| e.contains("other content")),
             );
         }
-        for (model, artifact) in state.artifacts() {
+        for (model, version) in state.model_versions() {
             shared += u32::from(state.live_jobs_of(model).count() > 1);
-            regenerated += u32::from(artifact.generation > 1);
+            regenerated += u32::from(version.generation > 1);
         }
     }
     for status in [

@@ -57,11 +57,11 @@ fn random_sequences_detect_that_fencing_is_disabled() {
 fn every_invariant_detects_a_state_that_violates_it() {
     type Break = fn(&mut State);
     type Invariant = fn(&State) -> Result<(), String>;
-    fn artifact(s: &mut State) -> &mut ModelVersion {
-        &mut s.data.models[&model(0)].make_mut().artifact
+    fn model_version(s: &mut State) -> &mut ModelVersion {
+        &mut s.data.models[&model(0)].make_mut().version
     }
     fn placement(s: &mut State, i: usize) -> &mut Placement {
-        artifact(s).placements.get_mut(&node(i)).unwrap()
+        model_version(s).placements.get_mut(&node(i)).unwrap()
     }
     fn job(s: &mut State, i: usize) -> &mut Job {
         &mut s.data.jobs[&job_id(i)].make_mut().job
@@ -135,7 +135,7 @@ fn every_invariant_detects_a_state_that_violates_it() {
             s.data.blobs.remove(&sources);
         }),
         ("nobody will acquire", invariants::live_jobs_can_end, |s| {
-            artifact(s).acquiring = None;
+            model_version(s).acquiring = None;
             job(s, 0).views[0].state = PlacementState::Failed;
         }),
         ("runs for nobody", invariants::tasks_are_wanted, |s| {
@@ -150,7 +150,7 @@ fn every_invariant_detects_a_state_that_violates_it() {
         (
             "an attempt that was not counted",
             invariants::attempts_are_distinct,
-            |s| artifact(s).attempts = 1,
+            |s| model_version(s).attempts = 1,
         ),
         (
             "an older incarnation's copy",
@@ -192,12 +192,12 @@ fn every_invariant_detects_a_state_that_violates_it() {
         }),
         ("a priority changes", |s| job(s, 0).priority = 1),
         ("a seal is replaced", |s| {
-            s.data.models[&model(1)].make_mut().artifact.seal = Some(seal(9))
+            s.data.models[&model(1)].make_mut().version.seal = Some(seal(9))
         }),
         ("a seal is taken back", |s| {
-            s.data.models[&model(1)].make_mut().artifact.seal = None
+            s.data.models[&model(1)].make_mut().version.seal = None
         }),
-        ("attempts go back", |s| artifact(s).attempts = 0),
+        ("attempts go back", |s| model_version(s).attempts = 0),
         ("an artifact is forgotten with its attempts", |s| {
             s.data.models.remove(&model(0));
         }),

@@ -190,19 +190,19 @@ impl Auditor {
 
     /// The URL that the node is downloading the model from.
     fn source(&self, model: &ModelRef, node: &NodeId) -> Option<String> {
-        let sources = self.state.artifact(model)?.placements.get(node)?.sources?;
+        let sources = self.state.model_version(model)?.placements.get(node)?.sources?;
         self.state.first_source(&sources)
     }
 
     fn check_owners(&self, index: u64) {
         let state = &self.state;
-        for (model, artifact) in state
+        for (model, version) in state
             .wanted_models()
-            .filter_map(|it| Some((it, state.artifact(it)?)))
+            .filter_map(|it| Some((it, state.model_version(it)?)))
         {
-            let Some(seed) = &artifact.acquiring else { continue };
+            let Some(seed) = &version.acquiring else { continue };
             let is_owner =
-                |job: &Job| job.seed == *seed && Some(job.sources) == artifact.placements[seed].sources;
+                |job: &Job| job.seed == *seed && Some(job.sources) == version.placements[seed].sources;
             if !state.live_jobs_of(model).any(|(_, job)| is_owner(job)) {
                 timeline::fail(
                     "download_moves",
@@ -217,7 +217,7 @@ impl Auditor {
         let (state, nodes, mut overdue) = (&self.state, NODES.lock(), BTreeSet::new());
         // The wait reason that the current attempt last reported.
         let wait = |model: &ModelRef, node: &NodeId| {
-            let placement = state.artifact(model)?.placements.get(node)?;
+            let placement = state.model_version(model)?.placements.get(node)?;
             let task = nodes.get(&node.0)?.tasks.get(model)?;
             task.reason.filter(|_| task.fence == placement.fence)
         };
@@ -231,7 +231,7 @@ impl Auditor {
             let (node, placement) = (
                 &job.seed,
                 state
-                    .artifact(&job.model)
+                    .model_version(&job.model)
                     .and_then(|it| it.placements.get(&job.seed)),
             );
             // Compare only `RANKED` models. A caller may be waiting for any other model, which outranks every priority.
@@ -263,13 +263,13 @@ impl Auditor {
                 ));
             }
         }
-        for (model, artifact) in state
+        for (model, version) in state
             .wanted_models()
-            .filter_map(|it| Some((it, state.artifact(it)?)))
+            .filter_map(|it| Some((it, state.model_version(it)?)))
         {
             let mut jobs = state.live_jobs_of(model);
-            match &artifact.acquiring {
-                None if model.model_id.starts_with(RANKED) && artifact.seal.is_none() => {
+            match &version.acquiring {
+                None if model.model_id.starts_with(RANKED) && version.seal.is_none() => {
                     let queued = jobs.find(|(_, job)| could_start(job));
                     overdue.extend(queued.map(|(id, _)| {
                         (
@@ -302,8 +302,8 @@ impl Auditor {
 fn running<'a>(state: &'a State, node: &'a NodeId) -> impl Iterator<Item = &'a ModelRef> {
     state.models_on(node).filter(move |model| {
         let placement = state
-            .artifact(model)
-            .and_then(|artifact| artifact.placements.get(node));
+            .model_version(model)
+            .and_then(|version| version.placements.get(node));
         placement.is_some_and(|it| it.state == PlacementState::Acquiring && !it.whole)
     })
 }

@@ -70,7 +70,7 @@ fn delay_eviction(sim: &mut Sim, nodes: &[NodeId; 2]) -> ModelRef {
     sim.disconnect(&node);
     let eviction = Mutation::DeleteModel {
         model: old.clone(),
-        generation: sim.state.artifact(&old).unwrap().generation,
+        generation: sim.state.model_version(&old).unwrap().generation,
         scope: DeleteScope::Evict { node, keeper },
     };
     assert!(sim.commit(eviction));

@@ -183,14 +183,14 @@ fn neither_a_download_nor_the_last_holder_can_be_deleted_while_targets_wait() {
         sim.distribute(&only, &nodes[1], &nodes[1..2]);
         sim.run(2 * MINUTE_MS);
         assert_eq!(
-            Vec::from_iter(sim.state.artifact(&only).unwrap().downloaders()),
+            Vec::from_iter(sim.state.model_version(&only).unwrap().downloaders()),
             [&nodes[2]]
         );
         for node in [&nodes[0], &nodes[2]] {
             let scope = mooncake_state::DeleteScope::Nodes(vec![node.clone()]);
             assert!(
                 sim.state
-                    .plan_deletion(&only, sim.state.artifact(&only).unwrap().generation, &scope)
+                    .plan_deletion(&only, sim.state.model_version(&only).unwrap().generation, &scope)
                     .is_err(),
                 "{node}"
             );

@@ -8,7 +8,11 @@ fn old_pin_versions_are_evicted_and_then_forgotten() {
         (1..=10).for_each(|revision| update(sim, revision));
         assert_eq!(link(sim, &nodes[1]).as_deref(), Some("r10"));
         assert_eq!(
-            (sim.state.artifacts().count(), sim.downloads.len(), sim.rereads),
+            (
+                sim.state.model_versions().count(),
+                sim.downloads.len(),
+                sim.rereads
+            ),
             (3, 10, 0)
         );
     });

@@ -312,7 +312,7 @@ fn old_node_keeps_link_and_copy_until_the_pins_new_node_has_joined_and_staged() 
         sim.join(&NodeId("archive".into()), "archive", 3, Access::None);
         sim.node(&new).is_stuck = true;
         put(sim, &only, &[NodeId("archive".into())]);
-        let generation = sim.state.artifact(&only).unwrap().generation;
+        let generation = sim.state.model_version(&only).unwrap().generation;
         assert!(
             sim.state
                 .plan_deletion(&only, generation, &DeleteScope::Nodes(vec![old.clone()]))

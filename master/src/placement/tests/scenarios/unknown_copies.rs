@@ -59,7 +59,7 @@ fn a_copy_with_other_content_is_listed_and_never_evicted() {
         sim.node(id).disk.get_mut(&name).unwrap().held.manifest = Digest::sha256(b"other");
         sim.fail_over();
         assert_eq!(put(sim, &model("m", 2), &nodes[..1]), JobStatus::Failed);
-        let error = &sim.state.artifact(&name).unwrap().placements[id].last_error;
+        let error = &sim.state.model_version(&name).unwrap().placements[id].last_error;
         assert!(error.as_ref().unwrap().contains("other content"), "{error:?}");
     });
 }
@@ -72,7 +72,7 @@ fn forget_node_and_its_versions(sim: &mut Sim, nodes: &[NodeId; 2]) {
     let (node, force) = (nodes[1].clone(), false);
     assert!(sim.commit(Mutation::RemoveNode { node, force }));
     (4..=7).for_each(|revision| update(sim, revision));
-    assert!(sim.state.artifact(&model("chat", 3)).is_none());
+    assert!(sim.state.model_version(&model("chat", 3)).is_none());
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn version_on_a_rejoining_node_is_protected_if_a_job_requested_it_meanwhile() {
         put(sim, &model("chat", 1), std::slice::from_ref(&spot));
         sim.destroy(&spot);
         sim.run(40 * 24 * HOUR_MS);
-        assert!(sim.state.artifact(&model("chat", 1)).is_none());
+        assert!(sim.state.model_version(&model("chat", 1)).is_none());
         sim.connect(&nodes[1]);
         sim.run(5 * MINUTE_MS);
         update(sim, 8);

@@ -269,7 +269,7 @@ fn forget_a_version(state: &mut State, mut manifest: Manifest) -> PinContent {
     apply(state, put("p", generation(state), stored(state, "r1")).at(0));
     let forget = PlacementChange::ForgetModel {
         model: old.model.clone(),
-        generation: state.artifact(&old.model).unwrap().generation,
+        generation: state.model_version(&old.model).unwrap().generation,
     };
     assert_eq!(apply(state, forget.at(0)), Reply::Done);
     old

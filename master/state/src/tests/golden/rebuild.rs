@@ -22,7 +22,7 @@ fn attempt_floor_only_rises_and_is_gated_by_cluster_version() {
         assert_eq!(apply(&mut state, raise(floor)), Reply::Done);
         state = State::decode_snapshot(&state.encode_snapshot()).unwrap();
         assert_eq!(state.attempt_floor(), expected);
-        assert_eq!(state.artifact(&model()).unwrap().attempts, expected);
+        assert_eq!(state.model_version(&model()).unwrap().attempts, expected);
     }
 }
 

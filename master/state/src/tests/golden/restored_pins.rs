@@ -30,7 +30,7 @@ fn unconfirmed_pin_matches_its_golden_file_and_version_22_is_left_unchanged() {
     commit(&mut state, Mutation::SetClusterVersion { version: 22 }.at(1_000));
     let content = crate::PinContent {
         model: model(),
-        manifest: state.artifact(&model()).unwrap().manifest,
+        manifest: state.model_version(&model()).unwrap().manifest,
         sources: state.jobs().next().unwrap().1.sources,
         total_size_bytes: 1,
         listed_by: None,

@@ -11,7 +11,8 @@ const TRAFFIC: Traffic = Traffic {
 };
 
 fn request(state: &State, id: &str) -> log::Entry {
-    let Command::CreateJob(mut create) = create(BlobRef::Stored(state.artifact(&model()).unwrap().manifest))
+    let Command::CreateJob(mut create) =
+        create(BlobRef::Stored(state.model_version(&model()).unwrap().manifest))
     else {
         unreachable!()
     };
@@ -78,7 +79,7 @@ fn entries_are_frozen() {
         ),
         (
             "35_report_with_traffic",
-            staged(report(), state.artifact(&model()).unwrap().seal.unwrap()),
+            staged(report(), state.model_version(&model()).unwrap().seal.unwrap()),
         ),
         ("36_job_with_listing", request(&state, "listed")),
         ("37_job_with_listed_request", listed_request(&state)),
@@ -99,30 +100,27 @@ fn pruned_model_matches_its_golden_file_and_a_later_request_refuses_the_prune() 
     commit(&mut state, Mutation::SetClusterVersion { version: 23 }.at(1_000));
     let entry = listed_request(&state);
     commit(&mut state, entry);
-    let artifact = state.artifact(&model()).unwrap().clone();
+    let version = state.model_version(&model()).unwrap().clone();
     let authorization = Mutation::AuthoriseAcquire {
         model: model(),
-        generation: artifact.generation,
-        attempt: artifact.attempts + 1,
+        generation: version.generation,
+        attempt: version.attempts + 1,
         node: node(),
         incarnation: state.node(&node()).unwrap().incarnation,
         job: id.clone(),
         reserve_bytes: 0,
     };
-    commit(&mut state, authorization.at(state_time(&artifact)));
-    let entry = staged(
-        state.report_id(&model(), &node()).unwrap(),
-        artifact.seal.unwrap(),
-    );
+    commit(&mut state, authorization.at(state_time(&version)));
+    let entry = staged(state.report_id(&model(), &node()).unwrap(), version.seal.unwrap());
     // Commit the report twice, because a node resends it to each new leader.
     commit(&mut state, entry.clone());
     commit(&mut state, entry);
     let requested_ms = state.requested_ms(&model()).unwrap();
     let reply = state
-        .apply_entry(400, prune(artifact.generation, requested_ms - 1))
+        .apply_entry(400, prune(version.generation, requested_ms - 1))
         .reply;
     assert!(matches!(reply, Reply::ModelInUse { .. }), "{reply:?}");
-    commit(&mut state, prune(artifact.generation, requested_ms));
+    commit(&mut state, prune(version.generation, requested_ms));
 
     let name = format!("{NUMBERED}/snapshot_with_pruned_model.hex");
     check_file(&name, &state.encode_snapshot());
@@ -138,8 +136,8 @@ fn pruned_model_matches_its_golden_file_and_a_later_request_refuses_the_prune() 
 }
 
 /// The earliest time at which the node's next attempt may start, after any retry delay.
-fn state_time(artifact: &crate::ModelVersion) -> u64 {
-    artifact.placements[&node()].not_before_ms
+fn state_time(version: &crate::ModelVersion) -> u64 {
+    version.placements[&node()].not_before_ms
 }
 
 #[test]
@@ -166,7 +164,7 @@ fn hub_revision_of_64_digits_keeps_its_name_when_it_becomes_a_commit() {
     let mut state = state();
     let (mut manifest, commit) = (
         state
-            .manifest(&state.artifact(&model()).unwrap().manifest)
+            .manifest(&state.model_version(&model()).unwrap().manifest)
             .unwrap(),
         "c".repeat(64),
     );

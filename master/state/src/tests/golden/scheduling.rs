@@ -58,7 +58,7 @@ fn job_record_is_frozen() {
     commit(&|state| Mutation::AuthoriseAcquire {
         model: model(),
         generation: 1,
-        attempt: state.artifact(&model()).unwrap().attempts + 1,
+        attempt: state.model_version(&model()).unwrap().attempts + 1,
         node: node(),
         incarnation: 1,
         job: id.clone(),

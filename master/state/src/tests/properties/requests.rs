@@ -276,7 +276,7 @@ pub(super) fn request(state: &State, kind: u8, at: &At, dice: u64, now_ms: u64) 
             );
         }
         29 | 30 => {
-            let generation = state.artifact(&model)?.generation;
+            let generation = state.model_version(&model)?.generation;
             return Some(match kind {
                 29 => PlacementChange::EvictExpendable {
                     model,

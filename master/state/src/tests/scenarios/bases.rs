@@ -34,8 +34,8 @@ fn request(w: &mut World, number: usize, i: usize) {
 fn stage(w: &mut World, number: usize, i: usize) {
     request(w, number, i);
     let (model, now_ms) = (step(number), w.now);
-    let artifact = w.state.artifact(&model).unwrap();
-    let (generation, attempt) = (artifact.generation, artifact.attempts + 1);
+    let version = w.state.model_version(&model).unwrap();
+    let (generation, attempt) = (version.generation, version.attempts + 1);
     w.apply(Command::AuthoriseAcquire {
         model: model.clone(),
         generation,
@@ -47,7 +47,7 @@ fn stage(w: &mut World, number: usize, i: usize) {
         now_ms,
     });
     let report = ReportId {
-        fence: w.state.artifact(&model).unwrap().placements[&node(i)].fence,
+        fence: w.state.model_version(&model).unwrap().placements[&node(i)].fence,
         model,
         generation,
         node: node(i),

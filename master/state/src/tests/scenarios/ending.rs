@@ -183,10 +183,10 @@ fn pruned_model_or_node_returns_with_a_higher_generation_or_incarnation() {
     w.kill(1);
     w.now += Limits::default().unsealed_ttl_ms;
     w.apply(Command::Prune { now_ms: w.now });
-    assert!(w.state.artifact(&model(0)).is_none());
+    assert!(w.state.model_version(&model(0)).is_none());
     w.create(1, 0, 0, &[0]);
-    let artifact = w.state.artifact(&model(0)).unwrap();
-    assert_eq!((artifact.generation, artifact.attempts), (2, 1));
+    let version = w.state.model_version(&model(0)).unwrap();
+    assert_eq!((version.generation, version.attempts), (2, 1));
     w.now += Limits::default().down_node_ttl_ms;
     w.apply(Command::Prune { now_ms: w.now });
     assert!(w.state.node(&node(1)).is_none());

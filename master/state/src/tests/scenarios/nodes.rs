@@ -132,7 +132,7 @@ fn node_with_a_new_disk_gets_a_new_incarnation_without_copies() {
     assert_eq!(w.job(0), &frozen, "what was staged was staged");
     assert!(
         !w.state
-            .artifact(&model(0))
+            .model_version(&model(0))
             .unwrap()
             .placements
             .contains_key(&node(1)),

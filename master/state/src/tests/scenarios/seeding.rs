@@ -106,7 +106,7 @@ fn permanent_seed_failure_fails_the_job_and_its_started_placements() {
         w.create_with(1, 0, 1, 1, &[1, 2], |_| {}),
         Reply::Job { created: true }
     );
-    assert_eq!(w.state.artifact(&model(0)).unwrap().generation, 2);
+    assert_eq!(w.state.model_version(&model(0)).unwrap().generation, 2);
     w.acquire(1, 0, 1);
     assert!(w.placement(0, 1).fence.attempt > 3, "attempts never go back");
 }
@@ -276,7 +276,7 @@ fn sealed_model_without_copies_is_downloaded_again_and_must_match_the_seal() {
             .contains("the source now gives other content")
     );
     assert_eq!(
-        w.state.artifact(&model(0)).unwrap().seal,
+        w.state.model_version(&model(0)).unwrap().seal,
         Some(seal(0)),
         "the seal stands"
     );
@@ -394,7 +394,7 @@ fn seal_with_a_different_block_size_fails_the_job() {
         now_ms: w.now,
     });
     assert_eq!(w.job_status(0), J::Failed);
-    assert_eq!(w.state.artifact(&model(0)).unwrap().seal, None);
+    assert_eq!(w.state.model_version(&model(0)).unwrap().seal, None);
 }
 
 #[test]

@@ -112,7 +112,7 @@ impl Walk {
             token => apply_as(state, token, command),
         };
         assert!(!reply.is_refusal(), "{:?}: {reply:?}", next.steps);
-        if state.artifact(model).is_none() && step == Step::Pin {
+        if state.model_version(model).is_none() && step == Step::Pin {
             let mut change = start(state.pin(party).unwrap().generation, next.job());
             if let PolicyChange::StartPinJob { name, .. } = &mut change {
                 *name = party.into();
