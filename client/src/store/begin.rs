@@ -48,7 +48,7 @@ impl Store {
         }
         let manifest_digest = new.manifest.digest();
         self.inner
-            .plumbing
+            .context
             .manifests
             .insert(manifest_digest, &new.manifest);
         self.take_listed_times(&new, manifest_digest)?;
@@ -78,7 +78,7 @@ impl Store {
         // The locks keep the old handle from rewriting its record. It is closed only after the new handle is loaded, so
         // that links to the copy stay valid throughout.
         let _locks = old.locks.journal_and_directory();
-        let path = self.inner.plumbing.own.join(STAGED).join(naming::key(&new.model));
+        let path = self.inner.context.own.join(STAGED).join(naming::key(&new.model));
         if let Some((record, _)) = StagedRecord::read(&path)? {
             let manifest = new.manifest.encode();
             StagedRecord { manifest, ..record }.write(&path)?;
@@ -125,9 +125,9 @@ impl Store {
                     tracing::info!(model = %new.model, "staging is opened again from its journal");
                 } else {
                     tracing::info!(model = %new.model, "staging of another manifest or layout is removed");
-                    recover::discard(&self.inner.plumbing, copy.layout.staging_path())?;
+                    recover::discard(&self.inner.context, copy.layout.staging_path())?;
                 }
-                self.inner.plumbing.bump();
+                self.inner.context.bump();
             } else {
                 // The copy was published after the check above.
                 return if same_manifest {
@@ -147,10 +147,10 @@ impl Store {
             drop(space);
             // The journal is empty, so nothing is lost.
             copy.close("it could not be prepared");
-            recover::discard(&self.inner.plumbing, copy.layout.staging_path())?;
+            recover::discard(&self.inner.context, copy.layout.staging_path())?;
         } else {
             self.inner.copies.lock().insert(new.model.clone(), copy.clone());
-            self.inner.plumbing.bump();
+            self.inner.context.bump();
         }
         prepared.map(|()| copy)
     }
@@ -164,21 +164,21 @@ impl Store {
     }
 
     fn load_published(&self, model: &ModelRef) -> Result<Option<Arc<LocalCopy>>, StoreError> {
-        let plumbing = &self.inner.plumbing;
-        let record = plumbing.own.join(STAGED).join(naming::key(model));
-        let Some(copy) = recover::staged(plumbing, &record, None)? else {
+        let context = &self.inner.context;
+        let record = context.own.join(STAGED).join(naming::key(model));
+        let Some(copy) = recover::staged(context, &record, None)? else {
             return Ok(None);
         };
         let copy = Arc::new(copy);
         self.inner.copies.lock().insert(model.clone(), copy.clone());
-        plumbing.checkers.wake(&copy);
-        plumbing.bump();
+        context.checkers.wake(&copy);
+        context.bump();
         Ok(Some(copy))
     }
 
     /// Creates or opens the staging directory, with its record and journal.
     fn open_staging(&self, new: &NewCopy, salvage: Salvage) -> Result<LocalCopy, StoreError> {
-        let plumbing = &self.inner.plumbing;
+        let context = &self.inner.context;
         let layout = Layout::new(
             self.root(),
             new.model.clone(),
@@ -187,7 +187,7 @@ impl Store {
             new.algorithm,
         );
         let found = adopt::survey(layout.final_path(), &new.manifest)?;
-        let stagings = plumbing.own.join(STAGING);
+        let stagings = context.own.join(STAGING);
         check_same_mount(&stagings, layout.final_path()).map_err(|why| StoreError::Invalid {
             model: Box::new(new.model.clone()),
             why,
@@ -215,7 +215,7 @@ impl Store {
         durable::sync_dir(staging)?;
         durable::sync_dir(&stagings)?;
         crash::step("begin::after_journal");
-        let mut copy = LocalCopy::staging(plumbing.clone(), dir, new.generation, journal, recorded);
+        let mut copy = LocalCopy::staging(context.clone(), dir, new.generation, journal, recorded);
         // Salvaged files were not transferred for this copy, so they do not make its traffic count as resumed.
         copy.traffic = crate::traffic::Traffic::new(is_resumed);
         Ok(copy)
@@ -272,11 +272,11 @@ impl Store {
         } else {
             let record = copy
                 .layout
-                .staging_record(generation, &*self.inner.plumbing.manifests.get(&copy.layout)?);
+                .staging_record(generation, &*self.inner.context.manifests.get(&copy.layout)?);
             record.write(&copy.layout.staging_path().join(RECORD))?;
         }
         copy.generation.store(generation, Ordering::Relaxed);
-        self.inner.plumbing.bump();
+        self.inner.context.bump();
         Ok(())
     }
 }

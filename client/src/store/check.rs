@@ -53,7 +53,7 @@ impl Store {
                 return Ok(None);
             };
             let result = copy.work_off(ticket, pace);
-            self.inner.plumbing.checkers.wake(&copy);
+            self.inner.context.checkers.wake(&copy);
             if !copy.is_disowned() {
                 result?;
             }
@@ -71,7 +71,7 @@ impl Store {
     ) -> Result<Started, StoreError> {
         let started = self.queue_check(model, files, depth);
         if let Some(copy) = self.find(model) {
-            self.inner.plumbing.checkers.wake(&copy);
+            self.inner.context.checkers.wake(&copy);
         }
         started
     }
@@ -92,7 +92,7 @@ impl Store {
                 .filter(is_bad),
         );
         copy.checker.push(bad);
-        self.inner.plumbing.checkers.wake(copy);
+        self.inner.context.checkers.wake(copy);
         Ok(Some((copy.clone(), copy.checker.ticket(Reason::Full))))
     }
 
@@ -117,7 +117,7 @@ impl Store {
             }
             let files = files.start..files.end.min(copy.layout.files().len());
             self.inner
-                .plumbing
+                .context
                 .checked_files
                 .fetch_add(files.len() as u64, Ordering::Relaxed);
             let looked = files.into_iter().try_for_each(|index| copy.look(index));
@@ -146,20 +146,20 @@ impl Store {
 
     /// Waits until [`LocalCopy::suspect`] has been called.
     pub(crate) async fn suspected(&self) {
-        self.inner.plumbing.suspected.notified().await;
+        self.inner.context.suspected.notified().await;
     }
 
     /// The number of published files that checks have examined since the store was opened.
     pub(crate) fn checked_files(&self) -> u64 {
-        self.inner.plumbing.checked_files.load(Ordering::Relaxed)
+        self.inner.context.checked_files.load(Ordering::Relaxed)
     }
 
     /// The bytes reread from published copies, and the number of damaged files found, since the store was opened.
     pub(crate) fn check_totals(&self) -> (u64, u64) {
-        let plumbing = &self.inner.plumbing;
+        let context = &self.inner.context;
         (
-            plumbing.reread_bytes.load(Ordering::Relaxed),
-            plumbing.damaged_files.load(Ordering::Relaxed),
+            context.reread_bytes.load(Ordering::Relaxed),
+            context.damaged_files.load(Ordering::Relaxed),
         )
     }
 }
@@ -169,7 +169,7 @@ impl LocalCopy {
     pub(crate) fn suspect(&self, block: u32) {
         let mut state = self.locks.state();
         if state.report(block) {
-            self.plumbing.suspected.notify_one();
+            self.context.suspected.notify_one();
         }
     }
 
@@ -201,7 +201,7 @@ impl LocalCopy {
             }
             Ok(())
         });
-        self.plumbing.checkers.wake(self);
+        self.context.checkers.wake(self);
         result
     }
 
@@ -209,7 +209,7 @@ impl LocalCopy {
     /// reread of the file is pending. Blocks only for metadata.
     pub(crate) fn check_file(self: &Arc<Self>, index: usize) -> Result<Option<Ticket>, StoreError> {
         self.look(index)?;
-        self.plumbing.checkers.wake(self);
+        self.context.checkers.wake(self);
         let is_pending = self.checker.covers(Reason::Doubt, self.blocks().of_file(index));
         Ok(is_pending.then(|| self.checker.ticket(Reason::Doubt)))
     }
@@ -288,7 +288,7 @@ impl LocalCopy {
         // check both.
         let is_intact = (!is_suspect || self.is_intact_in_cache(&version, block, buffer)?)
             && self.is_intact_on_disk(&version, block, buffer)?;
-        self.plumbing
+        self.context
             .reread_bytes
             .fetch_add(range.len.into(), Ordering::Relaxed);
         if !is_intact {
@@ -329,7 +329,7 @@ impl LocalCopy {
             if !self.is_intact_on_disk(&version, block, &mut Buffer::default())? {
                 self.suspect(block);
             }
-            self.plumbing
+            self.context
                 .reread_bytes
                 .fetch_add(range.len.into(), Ordering::Relaxed);
         }

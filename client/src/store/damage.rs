@@ -107,7 +107,7 @@ impl LocalCopy {
             let is_unchanged =
                 |stamp: &Stamp| (stamp.size_bytes, stamp.mtime_ns) == (entry.size_bytes, recorded.mtime_ns);
             if let Some(stamp) = found.filter(|stamp| is_usable && is_unchanged(stamp) && !is_newer(stamp)) {
-                let version = Version::new(&self.plumbing.descriptors, index, blocks.clone(), stamp, false);
+                let version = Version::new(&self.context.descriptors, index, blocks.clone(), stamp, false);
                 blocks.for_each(|block| version.set(block, true));
                 let _none = self
                     .locks
@@ -142,8 +142,7 @@ impl LocalCopy {
             Some(_) => Finding::Unread,
         };
         self.mark_damaged(directory, index, blocks.clone(), finding);
-        let version =
-            found.map(|stamp| Version::new(&self.plumbing.descriptors, index, blocks, stamp, false));
+        let version = found.map(|stamp| Version::new(&self.context.descriptors, index, blocks, stamp, false));
         let old = self.locks.state().swap_version(Place::Final, index, version);
         drop(old);
     }
@@ -166,7 +165,7 @@ impl LocalCopy {
         let (is_rot, is_foreign) = (matches!(finding, Finding::Block(_)), published.is_foreign());
         if is_rot && was_held {
             published.add_rotten(blocks.start);
-            self.plumbing.suspected.notify_one();
+            self.context.suspected.notify_one();
         }
         if let Some(version) = state.files()[index].at(Place::Final).clone() {
             blocks.for_each(|block| state.set_verified(&version, block, false));
@@ -176,7 +175,7 @@ impl LocalCopy {
             return self.disown(&reason);
         }
         if is_newly_wrong {
-            self.plumbing.damaged_files.fetch_add(1, Ordering::Relaxed);
+            self.context.damaged_files.fetch_add(1, Ordering::Relaxed);
             tracing::error!(model = %self.model(), reason, "a published model is damaged");
         }
         if is_rot {
@@ -184,7 +183,7 @@ impl LocalCopy {
         }
         self.bump();
         if is_new || is_newly_wrong {
-            self.plumbing.bump();
+            self.context.bump();
         }
     }
 
@@ -206,7 +205,7 @@ impl LocalCopy {
                 .published()
                 .is_some_and(|copy| copy.remove_damage(index))
         {
-            self.plumbing.bump();
+            self.context.bump();
         }
     }
 
@@ -217,7 +216,7 @@ impl LocalCopy {
             model = %self.model(), path = %self.final_path().display(), why,
             "another folder is where the model was published, and it is not the model: it is left alone"
         );
-        if let Err(error) = recover::move_to_quarantine(&self.plumbing, self.layout.published_record_path()) {
+        if let Err(error) = recover::move_to_quarantine(&self.context, self.layout.published_record_path()) {
             tracing::error!(%error, "its record stays where it is");
         }
         self.close_state(why.to_owned());

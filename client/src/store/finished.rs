@@ -134,13 +134,13 @@ impl Salvage {
         }
         let moved = self.move_files(store, layout, wanted);
         // Reopen what is left of the old copy, so that it can still be resumed, or expire.
-        if let Some(rest) = recover::staging(&store.inner.plumbing, layout.staging_path())? {
+        if let Some(rest) = recover::staging(&store.inner.context, layout.staging_path())? {
             store
                 .inner
                 .copies
                 .lock()
                 .insert(old.model().clone(), Arc::new(rest));
-            store.inner.plumbing.bump();
+            store.inner.context.bump();
         }
         moved
     }
@@ -168,7 +168,7 @@ impl Salvage {
             let from = layout.data_path().join(&file.path);
             let path = store
                 .inner
-                .plumbing
+                .context
                 .own
                 .join(TRASH)
                 .join(recover::unique(Path::new("finished")));

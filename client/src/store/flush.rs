@@ -35,7 +35,7 @@ impl LocalCopy {
                 freed = staging.take_unjournaled(|block| gone.contains(&block)).1;
             }
         }
-        self.plumbing.release(freed);
+        self.context.release(freed);
         let entries: Vec<_> = gone.into_iter().map(Entry::Forgotten).collect();
         if entries.is_empty() {
             return Ok(());
@@ -46,7 +46,7 @@ impl LocalCopy {
         }
         drop(journal);
         self.bump();
-        self.plumbing.bump();
+        self.context.bump();
         result.map_err(|e| match e {
             StoreError::Io { source, .. } => source,
             other => io::Error::other(other),
@@ -99,7 +99,7 @@ impl LocalCopy {
             open.append(&entries, || step("flush::after_append"))
         });
         step("flush::after_sync_journal");
-        self.plumbing.release(bytes);
+        self.context.release(bytes);
         result.inspect_err(|e| self.fail(journal, e))
     }
 
@@ -165,9 +165,9 @@ impl LocalCopy {
         let (bytes, retired) = state.close(why);
         drop((state, retired));
         self.checker.close();
-        self.plumbing.release(bytes);
+        self.context.release(bytes);
         self.locks.notify_idle();
         self.bump();
-        self.plumbing.bump();
+        self.context.bump();
     }
 }

@@ -15,10 +15,10 @@ impl Store {
     /// Fails if the store's own files were removed or replaced. The state in memory then no longer describes the disk,
     /// and the store must be opened again. Other I/O errors are inconclusive, and are ignored. Blocking.
     pub(crate) fn check_identity(&self) -> anyhow::Result<()> {
-        let plumbing = &self.inner.plumbing;
+        let context = &self.inner.context;
         for name in [LOCK, ID, STAGED, STAGING, QUARANTINE, TRASH] {
-            let path = plumbing.own.join(name);
-            let problem = match (path.metadata(), plumbing.lock.metadata()) {
+            let path = context.own.join(name);
+            let problem = match (path.metadata(), context.lock.metadata()) {
                 (Err(error), _) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
                     "is gone"
                 }

@@ -2,13 +2,13 @@
 
 use super::{
     checker::Checker,
+    context::StoreContext,
     data_dir::DataDir,
     error::StoreError,
     journal::{Journal, Recorded},
     layout::Layout,
     locks::Locks,
     phase::{Phase, Published, Rescan, Staging},
-    plumbing::StoreContext,
     state::{Place, State},
     types::CopyState,
     version::Version,
@@ -38,7 +38,7 @@ use tokio::sync::{Semaphore, watch};
 #[derive(Debug)]
 pub struct LocalCopy {
     pub(crate) id: u64,
-    pub(crate) plumbing: Arc<StoreContext>,
+    pub(crate) context: Arc<StoreContext>,
     pub(super) layout: Arc<Layout>,
     pub(super) dir: DataDir,
     /// The journal and the state, with every other lock of this copy.
@@ -61,7 +61,7 @@ pub struct LocalCopy {
 impl LocalCopy {
     /// Creates a copy in staging. The `recorded` blocks from its journal still have to be rehashed.
     pub(super) fn staging(
-        plumbing: Arc<StoreContext>,
+        context: Arc<StoreContext>,
         dir: DataDir,
         generation: u64,
         journal: Journal,
@@ -69,7 +69,7 @@ impl LocalCopy {
     ) -> Self {
         let layout = dir.layout();
         let size_bytes = layout.size_bytes();
-        let is_direct = plumbing.config.direct_io.applies_in(dir.handle(), size_bytes);
+        let is_direct = context.config.direct_io.applies_in(dir.handle(), size_bytes);
         if is_direct {
             tracing::info!(model = %layout.model(), size_bytes, "writing with direct I/O"
             );
@@ -83,13 +83,13 @@ impl LocalCopy {
         );
         Self {
             traffic,
-            ..Self::new(plumbing, dir, generation, Locks::new(Some(journal), state))
+            ..Self::new(context, dir, generation, Locks::new(Some(journal), state))
         }
     }
 
     /// Creates a published copy with its sealed digests. It holds no blocks until [`Self::load`].
     pub(super) fn staged(
-        plumbing: Arc<StoreContext>,
+        context: Arc<StoreContext>,
         dir: DataDir,
         generation: u64,
         digests: &[Digest],
@@ -99,14 +99,14 @@ impl LocalCopy {
             Phase::Published(Published::default()),
             digests,
         );
-        Self::new(plumbing, dir, generation, Locks::new(None, state))
+        Self::new(context, dir, generation, Locks::new(None, state))
     }
 
-    fn new(plumbing: Arc<StoreContext>, dir: DataDir, generation: u64, locks: Locks) -> Self {
+    fn new(context: Arc<StoreContext>, dir: DataDir, generation: u64, locks: Locks) -> Self {
         Self {
-            id: plumbing.next_id(),
-            write_slots: Arc::new(Semaphore::new(plumbing.resources.limits.writers / 2)),
-            plumbing,
+            id: context.next_id(),
+            write_slots: Arc::new(Semaphore::new(context.resources.limits.writers / 2)),
+            context,
             layout: dir.layout().clone(),
             dir,
             locks,
@@ -144,7 +144,7 @@ impl LocalCopy {
 
     /// The stored encoding of its manifest. Blocking.
     pub(crate) fn encode_manifest(&self) -> Result<Vec<u8>, super::StoreError> {
-        Ok(self.plumbing.manifests.get(&self.layout)?.encode())
+        Ok(self.context.manifests.get(&self.layout)?.encode())
     }
 
     /// The manifest that lists the model's files. It may lack their object ids, so it must not be encoded.
@@ -296,7 +296,7 @@ impl LocalCopy {
     /// Updates the refused pins of a published copy. `change` returns whether it has changed the set.
     pub(crate) fn change_refused_pins(&self, change: impl FnOnce(&mut BTreeSet<String>) -> bool) {
         if self.if_published(|copy| change(&mut copy.refused_pins)) == Some(true) {
-            self.plumbing.bump();
+            self.context.bump();
         }
     }
 

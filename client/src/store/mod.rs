@@ -39,6 +39,7 @@ mod bulk;
 mod check;
 mod checker;
 mod commit;
+mod context;
 pub(crate) mod crash;
 #[cfg(feature = "failpoints")]
 mod crash_points;
@@ -64,7 +65,6 @@ mod min_free;
 mod model_locks;
 mod naming;
 mod phase;
-mod plumbing;
 mod publish;
 mod published_file;
 mod read;
@@ -110,13 +110,13 @@ pub(crate) use usage::Sampled;
 
 use crate::resources::Resources;
 use checker::Reason;
+use context::StoreContext;
 use error::io_error;
 use fences::Fences;
 use layout::{JOURNAL, RECORD};
 use model_locks::ModelLocks;
 use mooncake_proto::ids::ModelRef;
 use parking_lot::Mutex;
-use plumbing::StoreContext;
 use std::{
     collections::BTreeMap,
     fs, io,
@@ -144,7 +144,7 @@ pub struct Store {
 
 #[derive(Debug)]
 struct Inner {
-    plumbing: Arc<StoreContext>,
+    context: Arc<StoreContext>,
     store_id: String,
     fences: Fences,
     /// The copies in the store. This lock is held briefly, and never across I/O.
@@ -160,7 +160,7 @@ struct Inner {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.plumbing.stop();
+        self.context.stop();
         for thread in self.threads.drain(..) {
             let _ = thread.join();
         }
@@ -171,30 +171,30 @@ impl Store {
     /// Takes the directory's lock and recovers its content. Published models are checked by size and time. Staging,
     /// and files that changed while the store was closed, are reread in the background. Blocking.
     pub(crate) fn new(config: StoreConfig, resources: Arc<Resources>) -> Result<Store, StoreError> {
-        let (plumbing, store_id) = recover::open_root(config, resources)?;
-        let plumbing = Arc::new(plumbing);
-        let fences = Fences::open(plumbing.own.join("fences")).map_err(StoreError::with_remedy)?;
-        let copies = recover::copies(&plumbing)?;
+        let (context, store_id) = recover::open_root(config, resources)?;
+        let context = Arc::new(context);
+        let fences = Fences::open(context.own.join("fences")).map_err(StoreError::with_remedy)?;
+        let copies = recover::copies(&context)?;
 
         let mut threads = Vec::new();
         let mut spawn = |name: &str, run: Box<dyn FnOnce() + Send>| {
             let thread = std::thread::Builder::new().name(name.into()).spawn(run);
-            threads.push(thread.map_err(io_error("start a thread for", &plumbing.own))?);
+            threads.push(thread.map_err(io_error("start a thread for", &context.own))?);
             Ok(())
         };
-        let flusher = plumbing.clone();
+        let flusher = context.clone();
         spawn("store-flusher", Box::new(move || flusher.run_flusher()))?;
-        for _ in 0..plumbing
+        for _ in 0..context
             .config
             .checkers
-            .unwrap_or(plumbing.resources.limits.disk_workers())
+            .unwrap_or(context.resources.limits.disk_workers())
         {
-            let plumbing = plumbing.clone();
-            spawn("store-checker", Box::new(move || plumbing.checkers.run()))?;
+            let context = context.clone();
+            spawn("store-checker", Box::new(move || context.checkers.run()))?;
         }
-        copies.values().for_each(|copy| plumbing.checkers.wake(copy));
+        copies.values().for_each(|copy| context.checkers.wake(copy));
         let rescan: Vec<_> = copies.values().cloned().collect();
-        let stop = plumbing.clone();
+        let stop = context.clone();
         spawn(
             "store-rescan",
             Box::new(move || {
@@ -205,7 +205,7 @@ impl Store {
         )?;
         Ok(Store {
             inner: Arc::new(Inner {
-                plumbing,
+                context,
                 store_id,
                 fences,
                 copies: Mutex::new(copies),
@@ -229,13 +229,13 @@ impl Store {
 
     /// Frees the recent blocks, manifests and buffers that are no longer used. Call it every few seconds.
     pub(crate) fn trim_memory(&self) {
-        self.inner.plumbing.recent.expire(Instant::now());
-        self.inner.plumbing.manifests.expire(Instant::now());
+        self.inner.context.recent.expire(Instant::now());
+        self.inner.context.manifests.expire(Instant::now());
         self.resources().buffers.trim();
     }
 
     pub(crate) fn resources(&self) -> &Arc<Resources> {
-        &self.inner.plumbing.resources
+        &self.inner.context.resources
     }
 
     /// The random id that the store was given when it was first opened.
@@ -249,7 +249,7 @@ impl Store {
     }
 
     fn config(&self) -> &StoreConfig {
-        &self.inner.plumbing.config
+        &self.inner.context.config
     }
 
     /// Bytes currently available to this process on the file system.
@@ -329,12 +329,12 @@ impl Store {
 
     #[cfg(test)]
     pub(crate) fn waiting_writers(&self) -> usize {
-        self.inner.plumbing.waiting_writers()
+        self.inner.context.waiting_writers()
     }
 
     /// A counter that increases when a copy is added or removed, becomes whole or staged, or loses blocks.
     pub fn changed(&self) -> watch::Receiver<u64> {
-        self.inner.plumbing.changed.subscribe()
+        self.inner.context.changed.subscribe()
     }
 
     /// Closes a copy whose files are deleted or about to be, and removes it from the store's list. The caller holds the
@@ -348,7 +348,7 @@ impl Store {
             copy.abandon_repair();
         }
         self.inner.copies.lock().remove(copy.model());
-        self.inner.plumbing.bump();
+        self.inner.context.bump();
     }
 
     /// Removes a model's staging. Does nothing if the model is published or unknown.
@@ -359,8 +359,8 @@ impl Store {
         };
         if copy.close("it was removed") {
             self.inner.copies.lock().remove(model);
-            recover::discard(&self.inner.plumbing, copy.layout.staging_path())?;
-            self.inner.plumbing.bump();
+            recover::discard(&self.inner.context, copy.layout.staging_path())?;
+            self.inner.context.bump();
         }
         Ok(())
     }

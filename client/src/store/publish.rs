@@ -97,9 +97,9 @@ impl LocalCopy {
             tracing::info!(model = %self.model(), path = %self.final_path().display(), root = %seal.root, "model staged");
         }
         // The cached descriptors were opened for writing.
-        self.plumbing.descriptors.close_copy(self.id);
+        self.context.descriptors.close_copy(self.id);
         self.bump();
-        self.plumbing.bump();
+        self.context.bump();
         Ok(())
     }
 
@@ -167,7 +167,7 @@ impl LocalCopy {
 
     /// Clears and returns the quarantine path for whatever file `index` replaces. Only the latest such entry is kept.
     fn quarantine_path(&self, index: usize) -> io::Result<PathBuf> {
-        let dir = self.plumbing.own.join(QUARANTINE).join(naming::key(self.model()));
+        let dir = self.context.own.join(QUARANTINE).join(naming::key(self.model()));
         fs::create_dir_all(&dir)?;
         let path = dir.join(naming::component(&self.layout.files()[index].path));
         remove::tree(&path)?;
@@ -175,13 +175,13 @@ impl LocalCopy {
     }
 
     fn rename_into_place(&self) -> Result<(), StoreError> {
-        let root = &self.plumbing.config.root;
+        let root = &self.context.config.root;
         let below = self
             .final_path()
             .strip_prefix(root)
             .expect("the final folder is below the root");
         let parent = below.parent().expect("four components");
-        let _parents = self.plumbing.parents.lock();
+        let _parents = self.context.parents.lock();
         tree::create_parents(root, parent).map_err(|(path, e)| io_error("create", path)(e))?;
 
         let data = self.layout.data_path();

@@ -18,7 +18,7 @@ use std::{fs::File, io, num::NonZeroU64, os::unix::fs::FileExt, path::PathBuf, s
 impl LocalCopy {
     /// Returns a shared descriptor for this version of a file, and opens one if none is cached.
     pub(super) fn descriptor(&self, version: &Version, access: Access) -> io::Result<Arc<File>> {
-        if let Some(file) = self.plumbing.descriptors.get(version.id, access) {
+        if let Some(file) = self.context.descriptors.get(version.id, access) {
             return Ok(file);
         }
         let write = access != Access::Read;
@@ -46,7 +46,7 @@ impl LocalCopy {
             let _ = rustix::fs::fadvise(&file, 0, None, Advice::Random);
         }
         let file = Arc::new(file);
-        self.plumbing
+        self.context
             .descriptors
             .insert(self.id, version.id, file.clone(), access);
         file
@@ -60,12 +60,12 @@ impl LocalCopy {
 
     /// Keeps directly written blocks in memory for `reader`, until the guard is dropped.
     pub(crate) fn keep_recent(&self, reader: Reader) -> ReaderGuard {
-        self.plumbing.recent.add_reader(self.id, reader)
+        self.context.recent.add_reader(self.id, reader)
     }
 
     /// A verified block, if it is still in memory. Does not block.
     pub(crate) fn recent(&self, block: u32, reader: Reader) -> Option<Bytes> {
-        self.plumbing
+        self.context
             .recent
             .get((self.id, block), self.digest(block)?, reader)
     }
@@ -223,7 +223,7 @@ impl LocalCopy {
 
     /// Locates an object's bytes in the copy. `None` if the manifest has no such object. Blocking.
     pub(crate) fn object(&self, id: &str) -> Result<Option<ObjectRange>, super::StoreError> {
-        let Some((file, chunk)) = self.plumbing.manifests.get(&self.layout)?.find_object(id) else {
+        let Some((file, chunk)) = self.context.manifests.get(&self.layout)?.find_object(id) else {
             return Ok(None);
         };
         let range = self.layout.files()[file].chunk_range(chunk);

@@ -3,6 +3,7 @@
 use super::{
     OWN, QUARANTINE, STAGED, STAGING, TRASH,
     begin::check_layout,
+    context::StoreContext,
     crash::step,
     create_dir,
     damage::Origin,
@@ -13,7 +14,6 @@ use super::{
     layout::{JOURNAL, Layout, RECORD},
     local_copy::LocalCopy,
     naming,
-    plumbing::StoreContext,
     records::{FolderIdentity, StagedRecord, StagingRecord},
     types::StoreConfig,
 };
@@ -140,28 +140,28 @@ pub(super) fn list(folder: &Path) -> Result<Vec<PathBuf>, StoreError> {
 
 /// Recovers the published copies, then those in staging. An entry that cannot be read now stays where it is, until the
 /// next task for its model. It does not affect the others.
-pub(crate) fn copies(plumbing: &Arc<StoreContext>) -> Result<BTreeMap<ModelRef, Arc<LocalCopy>>, StoreError> {
+pub(crate) fn copies(context: &Arc<StoreContext>) -> Result<BTreeMap<ModelRef, Arc<LocalCopy>>, StoreError> {
     let mut found = BTreeMap::new();
     let mut unknown = BTreeSet::new();
-    let own = FolderIdentity::of(&plumbing.own.metadata().map_err(unexamined(&plumbing.own))?);
-    let (location_path, location) = (plumbing.own.join(LOCATION), format!("{own}\n"));
+    let own = FolderIdentity::of(&context.own.metadata().map_err(unexamined(&context.own))?);
+    let (location_path, location) = (context.own.join(LOCATION), format!("{own}\n"));
     let earlier = fs::read_to_string(&location_path).unwrap_or_default();
     let new_location = (!earlier.is_empty() && earlier != location).then_some(own);
-    for path in list(&plumbing.own.join(STAGED))? {
+    for path in list(&context.own.join(STAGED))? {
         if path.extension().is_some_and(|e| e == "partial") {
             if let Err(e) = fs::remove_file(&path) {
                 tracing::warn!(path = %path.display(), error = %e, "cannot remove an unfinished record");
             }
             continue;
         }
-        match staged(plumbing, &path, new_location) {
+        match staged(context, &path, new_location) {
             Ok(Some(copy)) => {
                 found.insert(copy.model().clone(), Arc::new(copy));
             }
             Ok(None) => {}
             Err(error @ StoreError::Damaged { .. }) => {
                 tracing::error!(%error, "a published model's record is set aside; the model is not offered");
-                if let Err(error) = move_to_quarantine(plumbing, &path) {
+                if let Err(error) = move_to_quarantine(context, &path) {
                     tracing::error!(%error, "cannot quarantine the record");
                 }
             }
@@ -176,19 +176,19 @@ pub(crate) fn copies(plumbing: &Arc<StoreContext>) -> Result<BTreeMap<ModelRef, 
     if earlier != location && (is_settled || new_location.is_none()) {
         let _ = fs::write(location_path, location);
     }
-    for path in list(&plumbing.own.join(STAGING))? {
+    for path in list(&context.own.join(STAGING))? {
         if path.file_name().is_some_and(|name| unknown.contains(name)) {
             continue; // It may be left over from publishing that model.
         }
-        let discarded = match staging(plumbing, &path) {
+        let discarded = match staging(context, &path) {
             Ok(Some(copy)) if !found.contains_key(copy.model()) => {
                 found.insert(copy.model().clone(), Arc::new(copy));
                 Ok(())
             }
-            Ok(_) => discard(plumbing, &path),
+            Ok(_) => discard(context, &path),
             Err(error @ StoreError::Damaged { .. }) => {
                 tracing::warn!(%error, "a staging folder is removed: its model is fetched again");
-                discard(plumbing, &path)
+                discard(context, &path)
             }
             Err(error) => {
                 tracing::error!(path = %path.display(), %error, "cannot open a staging directory; skipping it");
@@ -203,7 +203,7 @@ pub(crate) fn copies(plumbing: &Arc<StoreContext>) -> Result<BTreeMap<ModelRef, 
 }
 
 /// Opens a staging directory. `None` if it has no record.
-pub(super) fn staging(plumbing: &Arc<StoreContext>, path: &Path) -> Result<Option<LocalCopy>, StoreError> {
+pub(super) fn staging(context: &Arc<StoreContext>, path: &Path) -> Result<Option<LocalCopy>, StoreError> {
     let record_path = path.join(RECORD);
     let Some((record, manifest)) = StagingRecord::read(&record_path)? else {
         return Ok(None);
@@ -217,7 +217,7 @@ pub(super) fn staging(plumbing: &Arc<StoreContext>, path: &Path) -> Result<Optio
         return Err(damaged(format!("it belongs into the folder {key}")));
     }
     check_layout(&manifest, record.block_size).map_err(damaged)?;
-    let root = &plumbing.config.root;
+    let root = &context.config.root;
     let layout = Layout::new(
         root,
         record.model,
@@ -232,7 +232,7 @@ pub(super) fn staging(plumbing: &Arc<StoreContext>, path: &Path) -> Result<Optio
     tracing::info!(model = %layout.model(), blocks = recorded.len(), "staging found; its blocks are re-hashed");
     let dir = DataDir::new(layout, dir);
     Ok(Some(LocalCopy::staging(
-        plumbing.clone(),
+        context.clone(),
         dir,
         record.generation,
         journal,
@@ -243,7 +243,7 @@ pub(super) fn staging(plumbing: &Arc<StoreContext>, path: &Path) -> Result<Optio
 /// Loads the published copy that the record at `path` describes. `None` if it is not, or no longer, published.
 /// `new_location` identifies the store's internal directory, if the store was copied there.
 pub(crate) fn staged(
-    plumbing: &Arc<StoreContext>,
+    context: &Arc<StoreContext>,
     path: &Path,
     new_location: Option<FolderIdentity>,
 ) -> Result<Option<LocalCopy>, StoreError> {
@@ -260,7 +260,7 @@ pub(crate) fn staged(
     }
     check_layout(&manifest, record.seal.block_size_bytes).map_err(damaged)?;
     let layout = Layout::new(
-        &plumbing.config.root,
+        &context.config.root,
         record.model.clone(),
         Arc::new(manifest),
         record.seal.block_size_bytes,
@@ -290,7 +290,7 @@ pub(crate) fn staged(
         false => Origin::Foreign,
     };
     let dir = DataDir::new(layout, dir);
-    let copy = LocalCopy::staged(plumbing.clone(), dir, record.generation, &record.digests);
+    let copy = LocalCopy::staged(context.clone(), dir, record.generation, &record.digests);
     copy.load(&record, origin)?;
     if copy.is_disowned() {
         return Ok(None);
@@ -298,7 +298,7 @@ pub(crate) fn staged(
     // A crash may have followed the publishing rename before it was synced.
     sync_dir(copy.final_path().parent().expect("four components"))?;
     if copy.layout.staging_path().exists()
-        && let Err(error) = discard(plumbing, copy.layout.staging_path())
+        && let Err(error) = discard(context, copy.layout.staging_path())
     {
         tracing::warn!(%error, "cannot remove leftover staging");
     }
@@ -368,8 +368,8 @@ pub(super) fn unexamined(path: &Path) -> impl FnOnce(io::Error) -> StoreError {
     move |source| StoreError::Unexamined { path, source }
 }
 
-pub(super) fn move_to_quarantine(plumbing: &StoreContext, record: &Path) -> Result<(), StoreError> {
-    let to = plumbing.own.join(QUARANTINE).join(unique(record));
+pub(super) fn move_to_quarantine(context: &StoreContext, record: &Path) -> Result<(), StoreError> {
+    let to = context.own.join(QUARANTINE).join(unique(record));
     create_dir(&to)?;
     match fs::rename(record, to.join(RECORD)) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(io_error("move away", record)(e)),
@@ -379,15 +379,15 @@ pub(super) fn move_to_quarantine(plumbing: &StoreContext, record: &Path) -> Resu
 }
 
 /// Atomically moves one of the store's directories to the trash, and deletes it there.
-pub(crate) fn discard(plumbing: &StoreContext, path: &Path) -> Result<(), StoreError> {
-    discard_as(plumbing, path, path)
+pub(crate) fn discard(context: &StoreContext, path: &Path) -> Result<(), StoreError> {
+    discard_as(context, path, path)
 }
 
 /// [`discard`], with the name in the trash taken from `name`.
-pub(super) fn discard_as(plumbing: &StoreContext, path: &Path, name: &Path) -> Result<(), StoreError> {
+pub(super) fn discard_as(context: &StoreContext, path: &Path, name: &Path) -> Result<(), StoreError> {
     // Someone may have removed the trash directory to free space.
-    let _ = fs::create_dir(plumbing.own.join(TRASH));
-    let to = plumbing.own.join(TRASH).join(unique(name));
+    let _ = fs::create_dir(context.own.join(TRASH));
+    let to = context.own.join(TRASH).join(unique(name));
     match fs::rename(path, &to) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
         other => other.map_err(io_error("remove", path))?,

@@ -48,15 +48,15 @@ impl Store {
     /// Deletes a model's files and records. `held` identifies the published directory in case its record is gone or out
     /// of date.
     fn delete_files(&self, model: &ModelRef, held: Option<FolderIdentity>) -> Result<(), StoreError> {
-        let (plumbing, key) = (&self.inner.plumbing, naming::key(model));
-        let record = plumbing.own.join(STAGED).join(&key);
+        let (context, key) = (&self.inner.context, naming::key(model));
+        let record = context.own.join(STAGED).join(&key);
         let folder = self.root().join(naming::final_path(model));
         let published = held.or(StagedRecord::read(&record)?.map(|(record, _)| record.folder));
         match fs::symlink_metadata(&folder) {
             Ok(meta) if meta.is_dir() && published == Some(FolderIdentity::of(&meta)) => {
                 make_writable(&folder, &meta).map_err(io_error("remove", &folder))?;
                 step("delete::before_rename");
-                discard_as(plumbing, &folder, Path::new(&key))?;
+                discard_as(context, &folder, Path::new(&key))?;
             }
             Ok(_) => {
                 tracing::warn!(path = %folder.display(), "not deleting a path that this node did not publish")
@@ -65,12 +65,12 @@ impl Store {
             Err(error) => return Err(io_error("examine", folder)(error)),
         }
         step("delete::before_record");
-        discard(plumbing, &record)?;
+        discard(context, &record)?;
         step("delete::after_record");
-        discard(plumbing, &plumbing.own.join(STAGING).join(&key))?;
+        discard(context, &context.own.join(STAGING).join(&key))?;
         for path in [
-            list(&plumbing.own.join(QUARANTINE))?,
-            list(&plumbing.own.join(TRASH))?,
+            list(&context.own.join(QUARANTINE))?,
+            list(&context.own.join(TRASH))?,
         ]
         .concat()
         {
@@ -81,7 +81,7 @@ impl Store {
                 tree(&path).map_err(io_error("remove", &path))?;
             }
         }
-        let _parents = plumbing.parents.lock();
+        let _parents = context.parents.lock();
         let mut parents = folder
             .ancestors()
             .skip(1)

@@ -183,7 +183,7 @@ impl LocalCopy {
         self.if_staging(|staging| staging.rescan.end(Instant::now()));
         self.locks.notify_idle();
         self.bump();
-        self.plumbing.bump();
+        self.context.bump();
     }
 
     /// Rehashes one journaled block, and marks it as held if it matches. Returns whether `consume` got exactly the
@@ -234,7 +234,7 @@ impl LocalCopy {
         let (mut opened, deadline) = (open(), Instant::now() + SHORTAGE_WAIT);
         while opened.as_ref().is_err_and(recover::is_shortage)
             && Instant::now() < deadline
-            && !self.plumbing.stopped()
+            && !self.context.stopped()
         {
             std::thread::sleep(SHORTAGE_WAIT / 20);
             opened = open();

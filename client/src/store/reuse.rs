@@ -100,7 +100,7 @@ fn find_donors(
                     .map(|index| (index, Donor::new(other, from))),
             );
         }
-        copy.plumbing.checkers.wake(other);
+        copy.context.checkers.wake(other);
     }
     found
 }
@@ -441,7 +441,7 @@ impl LocalCopy {
         }
         drop(state);
         self.bump();
-        self.plumbing.bump();
+        self.context.bump();
         Some(true)
     }
 

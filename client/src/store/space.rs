@@ -212,7 +212,7 @@ impl Store {
     }
 
     fn quarantine_bytes(&self) -> u64 {
-        let quarantine = walkdir::WalkDir::new(self.inner.plumbing.own.join(QUARANTINE)).into_iter();
+        let quarantine = walkdir::WalkDir::new(self.inner.context.own.join(QUARANTINE)).into_iter();
         let all = quarantine.filter_map(|entry| entry.ok()?.metadata().ok());
         all.filter(|meta| meta.is_file()).map(|meta| meta.len()).sum()
     }
@@ -252,7 +252,7 @@ impl Store {
     pub(crate) fn quarantine(&self, path: &std::path::Path) -> std::io::Result<std::path::PathBuf> {
         let to = self
             .inner
-            .plumbing
+            .context
             .own
             .join(QUARANTINE)
             .join(recover::unique(path));
@@ -262,7 +262,7 @@ impl Store {
     /// Empties the quarantine. Returns whether anything was removed.
     pub(crate) fn clear_quarantine(&self) -> bool {
         let mut removed = false;
-        for path in recover::list(&self.inner.plumbing.own.join(QUARANTINE)).unwrap_or_default() {
+        for path in recover::list(&self.inner.context.own.join(QUARANTINE)).unwrap_or_default() {
             match remove::tree(&path) {
                 // Another user's files cannot be removed. Counting them as removed would report progress on every call.
                 Ok(()) if path.symlink_metadata().is_ok() => {}

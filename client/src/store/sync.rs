@@ -44,7 +44,7 @@ impl LocalCopy {
                 // reliably.
                 let open = || self.dir.open_version(version, false).map(Into::into);
                 let file = self
-                    .plumbing
+                    .context
                     .descriptors
                     .get(version.id, Access::Read)
                     .map_or_else(open, Ok);

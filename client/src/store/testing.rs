@@ -26,7 +26,7 @@ impl Store {
     /// Creates or resumes the staging of a model version, and rehashes its journaled blocks.
     pub fn begin(&self, new: NewCopy) -> Result<Arc<LocalCopy>, StoreError> {
         let copy = self.begin_staging(new, &Reusable::default())?;
-        copy.rescan(&|| self.inner.plumbing.stopped());
+        copy.rescan(&|| self.inner.context.stopped());
         copy.check_open()?;
         Ok(copy)
     }

@@ -152,12 +152,12 @@ impl LocalCopy {
             is_linked,
         });
         if self.if_published(|copy| std::mem::replace(&mut copy.usage, usage) != usage) == Some(true) {
-            self.plumbing.bump();
+            self.context.bump();
         }
     }
 
     fn lock_unless_leased(&self, probe: &mut Probe) -> Option<File> {
-        let leases = Leases::of(self.plumbing.own.parent()?);
+        let leases = Leases::of(self.context.own.parent()?);
         if leases.holder(&naming::final_path(self.model())).ok()?.is_some() {
             return None;
         }
@@ -178,7 +178,7 @@ impl LocalCopy {
 
     /// Fails if a process has one of these files open. The caller holds the probe lock.
     fn probe_files<'a>(&self, files: impl IntoIterator<Item = &'a ManifestFile>) -> Result<(), Busy> {
-        self.plumbing.descriptors.close_copy(self.id);
+        self.context.descriptors.close_copy(self.id);
         files
             .into_iter()
             .try_for_each(|file| match tree::open(self.dir.handle(), &file.path, false) {

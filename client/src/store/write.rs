@@ -64,7 +64,7 @@ impl LocalCopy {
     }
 
     pub(crate) fn resources(&self) -> &Resources {
-        &self.plumbing.resources
+        &self.context.resources
     }
 
     /// All writes go through here. `expected` is the digest that a peer announced, or `None` for the source's bytes.
@@ -113,13 +113,13 @@ impl LocalCopy {
         crcs: &PieceCrcs,
     ) -> Result<(), WriteError> {
         let (_writing, len) = (self.activity.writing(), u64::from(range.len));
-        if !self.plumbing.reserve(len) {
+        if !self.context.reserve(len) {
             let why = "the store is shutting down".into();
             return Err(WriteError::Closed { block, why });
         }
         let claimed = self.claim(&mut self.locks.state(), block, recorded.digest);
         if !matches!(claimed, Ok(true)) {
-            self.plumbing.release(len);
+            self.context.release(len);
             return claimed.map(drop);
         }
         let written = self.bind(range.file).and_then(|version| {
@@ -130,7 +130,7 @@ impl LocalCopy {
                 && self.write_file(&version, range, &bytes)?
             {
                 let buffer = || bytes.into_buffer(&self.resources().buffers);
-                self.plumbing
+                self.context
                     .recent
                     .insert((self.id, block), recorded.digest, buffer);
             }
@@ -143,7 +143,7 @@ impl LocalCopy {
         let (Ok(version), None) = (&written, &closed) else {
             let was_restored = closed.is_none() && state.held().has(block);
             drop(state);
-            self.plumbing.release(len);
+            self.context.release(len);
             if was_restored {
                 return Ok(());
             }
@@ -163,15 +163,15 @@ impl LocalCopy {
         if let Some(staging) = state.phase.staging() {
             staging.push_unjournaled(block, range.len);
             drop(state);
-            self.plumbing.dirty(self);
+            self.context.dirty(self);
         } else {
             drop(state);
-            self.plumbing.release(len);
+            self.context.release(len);
             step("repair::after_write");
         }
         self.bump();
         if is_whole {
-            self.plumbing.bump();
+            self.context.bump();
         }
         Ok(())
     }
@@ -251,7 +251,7 @@ impl LocalCopy {
             return Ok(version);
         }
         let (_directory, is_repair) = (self.locks.directory(), self.is_published());
-        let (descriptors, blocks) = (&self.plumbing.descriptors, self.blocks().of_file(index));
+        let (descriptors, blocks) = (&self.context.descriptors, self.blocks().of_file(index));
         // A first copy of several blocks is watched for other writers, so this node needs a descriptor that the watch ignores.
         let is_writable = place == Place::Staging && (is_repair || blocks.len() == 1);
         let (file, is_merged) = match (is_repair, self.version(place, index)) {
@@ -269,7 +269,7 @@ impl LocalCopy {
         };
         let version = Version::new(descriptors, index, blocks, Stamp::of_open(&file)?, is_merged);
         if !is_repair && place == Place::Staging {
-            version.watch_writers(&file, &self.plumbing.watches);
+            version.watch_writers(&file, &self.context.watches);
         }
         let mut state = self.locks.state();
         if let Some(first) = state.files()[index].at(place).clone() {

@@ -406,9 +406,9 @@ fn a_copy_that_cannot_be_examined_is_left_alone() {
     assert_eq!(store.begin(new(&usual())).unwrap().state(), staged);
 
     // At startup too, the copy is neither offered nor moved, and it is loaded once it can be examined.
-    let plumbing = store.inner.plumbing.clone();
+    let context = store.inner.context.clone();
     let record = copy.layout.published_record_path();
-    let looked = without_descriptors(|| recover::staged(&plumbing, record, None).map(|a| a.is_some()));
+    let looked = without_descriptors(|| recover::staged(&context, record, None).map(|a| a.is_some()));
     assert!(looked.is_err() && path.exists() && record.exists());
     store.inner.copies.lock().clear();
     assert_eq!(store.begin(new(&usual())).unwrap().state(), staged);

@@ -22,7 +22,7 @@ fn a_repaired_block_is_readable_while_its_file_is_replaced() {
     std::thread::scope(|scope| {
         let commit = scope.spawn(|| copy.publish(&seal).unwrap());
         while !commit.is_finished() {
-            copy.plumbing.descriptors.close_copy(copy.id);
+            copy.context.descriptors.close_copy(copy.id);
             assert_eq!(copy.read_block(0).unwrap(), expected);
         }
     });
@@ -146,7 +146,7 @@ fn commit_does_not_reread_a_file_that_nobody_else_wrote() {
         .begin(new(&manifest("org/m", &[("a.bin", 700_000)])))
         .unwrap();
     copy.write_own_block(0, &bytes(&copy, 0, 0)).unwrap();
-    copy.plumbing.descriptors.close_copy(copy.id);
+    copy.context.descriptors.close_copy(copy.id);
     copy.commit(&fill(&copy), &|_| false)
         .expect("no block is read, so nothing can stop it");
 }

@@ -119,7 +119,7 @@ async fn the_only_holder_is_asked_again_for_a_block_that_it_could_not_read() {
     let (_seal, seal) = sealed(a.copy.seal_if_whole());
     let (path, away) = (a.staging_file("config.json"), a.dir.path().join("away"));
     std::fs::rename(&path, &away).unwrap();
-    a.copy.plumbing.descriptors.close_copy(a.copy.id);
+    a.copy.context.descriptors.close_copy(a.copy.id);
 
     let (_list, peers) = watch::channel(vec![a.peer(true)]);
     let (fetch, _) = b.fetch(&peers, &seal);
