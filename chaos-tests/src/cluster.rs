@@ -106,7 +106,7 @@ pub struct Seat {
     /// The process's network namespace, if it differs from this program's.
     pub namespace: Option<Namespace>,
     /// The data directory of a master, or the store directory of a client.
-    pub folder: PathBuf,
+    pub directory: PathBuf,
 }
 
 /// The addresses and directories of all processes in a cluster.
@@ -204,11 +204,11 @@ impl Cluster {
         let dir = tempfile::Builder::new().prefix("mooncake-test-").tempdir()?;
         // The masters break ties by node id, so tests rely on ids that sort as the clients do.
         let mut addresses = BTreeSet::from_iter((0..options.masters + options.clients).map(|_| loopback()));
-        let mut seat = |folder: PathBuf| Seat {
+        let mut seat = |directory: PathBuf| Seat {
             address: addresses.pop_first().expect("one for each process"),
             http: loopback(),
             namespace: None,
-            folder,
+            directory,
         };
         let masters = (0..options.masters)
             .map(|i| seat(dir.path().join(format!("master-{}", i + 1))))
@@ -252,7 +252,7 @@ impl Cluster {
                 "--node-id",
                 &(i + 1).to_string(),
                 "--data-dir",
-                &seat.folder.display().to_string(),
+                &seat.directory.display().to_string(),
                 "--rpc-address",
                 &seat.address,
                 "--http-address",
@@ -279,7 +279,7 @@ impl Cluster {
                 .get(i)
                 .cloned()
                 .unwrap_or_else(|| seat.address.clone());
-            std::fs::create_dir_all(&seat.folder)?;
+            std::fs::create_dir_all(&seat.directory)?;
             let mut args = strings(&[
                 "--node-id",
                 &node,
@@ -288,7 +288,7 @@ impl Cluster {
                 "--http-address",
                 &seat.http,
                 "--root",
-                &seat.folder.display().to_string(),
+                &seat.directory.display().to_string(),
                 "--masters",
                 &rpc.join(","),
             ]);
@@ -320,8 +320,8 @@ impl Cluster {
             nodes,
             endpoints: urls(&layout.masters),
             client_endpoints: urls(&layout.clients),
-            data_dirs: layout.masters.into_iter().map(|s| s.folder).collect(),
-            roots: layout.clients.into_iter().map(|s| s.folder).collect(),
+            data_dirs: layout.masters.into_iter().map(|s| s.directory).collect(),
+            roots: layout.clients.into_iter().map(|s| s.directory).collect(),
             rpc_addresses: rpc,
             http: http_client()?,
             dir,

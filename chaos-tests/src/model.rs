@@ -1,6 +1,6 @@
 //! Model directories and the requests that distribute them.
 
-pub use mooncake_testing::staging::{journaled_blocks, staging_folders};
+pub use mooncake_testing::staging::{journaled_blocks, staging_directories};
 
 use anyhow::{Context, Result, ensure};
 use aws_lc_rs::digest::{self, SHA256};
@@ -20,7 +20,7 @@ const NOISE_BYTES: usize = 1 << 20;
 #[derive(Clone, Debug)]
 pub struct Model {
     /// The model's source directory.
-    pub folder: PathBuf,
+    pub directory: PathBuf,
     /// The model's `model_id`.
     pub id: String,
     /// Chunk size of its manifest.
@@ -29,23 +29,23 @@ pub struct Model {
 
 impl Model {
     /// Writes files of the given sizes (`path`, bytes) with content that never repeats.
-    pub fn create(folder: &Path, id: &str, files: &[(&str, u64)]) -> Result<Self> {
+    pub fn create(directory: &Path, id: &str, files: &[(&str, u64)]) -> Result<Self> {
         for (path, size) in files {
-            let path = folder.join(path);
+            let path = directory.join(path);
             fs::create_dir_all(path.parent().expect("below the folder"))?;
             write_noise(&path, *size)?;
         }
         Ok(Self {
-            folder: folder.to_owned(),
+            directory: directory.to_owned(),
             id: id.to_owned(),
             chunk_size: 1 << 20,
         })
     }
 
     /// Uses an existing directory as the model.
-    pub fn existing(folder: &Path, id: &str) -> Self {
+    pub fn existing(directory: &Path, id: &str) -> Self {
         Self {
-            folder: folder.to_owned(),
+            directory: directory.to_owned(),
             id: id.to_owned(),
             chunk_size: 4 << 20,
         }
@@ -53,12 +53,12 @@ impl Model {
 
     /// Relative paths with their content digests, sorted.
     pub fn files(&self) -> Result<BTreeMap<String, (u64, String)>> {
-        tree(&self.folder)
+        tree(&self.directory)
     }
 
     /// Sum of the files' sizes.
     pub fn total_bytes(&self) -> Result<u64> {
-        Ok(sizes(&self.folder)?.values().sum())
+        Ok(sizes(&self.directory)?.values().sum())
     }
 
     /// Builds a request that creates a job. The files are below `base`, which is a directory or a URL. `seed` and
@@ -97,18 +97,19 @@ impl Model {
 
     /// Checks that `staged` has exactly this model's files, byte for byte.
     pub fn assert_equal(&self, staged: &str) -> Result<()> {
-        let (want, got) = (sizes(&self.folder)?, sizes(Path::new(staged))?);
+        let (want, got) = (sizes(&self.directory)?, sizes(Path::new(staged))?);
         ensure!(
             want == got,
             "{staged} differs from {}:\n want {want:?}\n got  {got:?}",
-            self.folder.display()
+            self.directory.display()
         );
         for (path, size) in want {
-            let is_equal = have_same_bytes(&self.folder.join(&path), &Path::new(staged).join(&path), size)?;
+            let is_equal =
+                have_same_bytes(&self.directory.join(&path), &Path::new(staged).join(&path), size)?;
             ensure!(
                 is_equal,
                 "{staged} differs from {} in {path}",
-                self.folder.display()
+                self.directory.display()
             );
         }
         Ok(())
@@ -170,13 +171,13 @@ impl Prepared {
     }
 }
 
-/// Relative paths below `folder` with size and SHA-256.
-pub fn tree(folder: &Path) -> Result<BTreeMap<String, (u64, String)>> {
+/// Relative paths below `directory` with size and SHA-256.
+pub fn tree(directory: &Path) -> Result<BTreeMap<String, (u64, String)>> {
     let hash = |(path, size): (String, u64)| {
-        let digest = sha256_file(&folder.join(&path))?;
+        let digest = sha256_file(&directory.join(&path))?;
         Ok((path, (size, digest)))
     };
-    sizes(folder)?.into_iter().map(hash).collect()
+    sizes(directory)?.into_iter().map(hash).collect()
 }
 
 /// Compares two files of this size.
@@ -195,10 +196,10 @@ fn have_same_bytes(a: &Path, b: &Path, size: u64) -> Result<bool> {
     Ok(true)
 }
 
-/// The size of each file below `folder`, by its relative path.
-fn sizes(folder: &Path) -> Result<BTreeMap<String, u64>> {
+/// The size of each file below `directory`, by its relative path.
+fn sizes(directory: &Path) -> Result<BTreeMap<String, u64>> {
     let mut out = BTreeMap::new();
-    for entry in walkdir::WalkDir::new(folder).min_depth(1) {
+    for entry in walkdir::WalkDir::new(directory).min_depth(1) {
         let entry = entry?;
         if entry.file_type().is_dir() {
             continue;
@@ -210,7 +211,7 @@ fn sizes(folder: &Path) -> Result<BTreeMap<String, u64>> {
         );
         let path = entry
             .path()
-            .strip_prefix(folder)?
+            .strip_prefix(directory)?
             .to_str()
             .expect("test paths are UTF-8")
             .to_owned();
@@ -239,7 +240,7 @@ pub fn sha256_file(path: &Path) -> Result<String> {
 }
 
 /// Every published model directory in a client's store. An engine would load a model only from these.
-pub fn final_folders(root: &Path) -> Vec<PathBuf> {
+pub fn final_directories(root: &Path) -> Vec<PathBuf> {
     let at_depth = |depth| walkdir::WalkDir::new(root).min_depth(depth).max_depth(depth);
     at_depth(4)
         .into_iter()

@@ -64,9 +64,9 @@ async fn recorded_bytes(root: &Path, least: u64) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_with_transport_rdma_fails_to_start_without_a_device() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let more = ["--transport=rdma", "--rdma-device=no_such_device"];
-    let mut command = command(&folder.path().join("models"), "127.0.0.1:1", &more);
+    let mut command = command(&directory.path().join("models"), "127.0.0.1:1", &more);
     let ended = within("it says why and ends", command.stderr(Stdio::piped()).output())
         .await
         .unwrap();
@@ -82,9 +82,9 @@ async fn node_with_transport_rdma_fails_to_start_without_a_device() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_resumes_its_work_after_being_killed_at_each_stage() {
     const SIZE: usize = 24 << 20;
-    let folder = tempfile::tempdir().unwrap();
-    let root = folder.path().join("models");
-    let sources = folder.path().join("src");
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path().join("models");
+    let sources = directory.path().join("src");
     let mut version = version("kill", &sources, &[SIZE]);
     let source = HttpSource::start(&sources).await.unwrap();
     version.sources.0[0] = format!("{}/kill/{}", source.url, version.files[0].0);
@@ -173,13 +173,13 @@ async fn node_resumes_its_work_after_being_killed_at_each_stage() {
 
 #[tokio::test]
 async fn startup_errors_name_the_flag_or_file_and_set_the_exit_code() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let taken = taken.local_addr().unwrap().to_string();
-    let file = folder.path().join("a-file");
+    let file = directory.path().join("a-file");
     std::fs::write(&file, "x").unwrap();
     let master = "127.0.0.1:1";
-    let own = folder.path().join("own");
+    let own = directory.path().join("own");
     let late = [
         "--tls-cert-file=/late.crt",
         "--tls-key-file=/late.key",
@@ -221,8 +221,8 @@ async fn startup_errors_name_the_flag_or_file_and_set_the_exit_code() {
 
 #[tokio::test]
 async fn second_client_on_the_same_root_directory_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let root = folder.path().join("models");
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path().join("models");
     let mut master = FakeMaster::start().await;
     let _first = start(&root, &master.address, &[]);
     master.session().await;
@@ -262,12 +262,12 @@ async fn help_teaches() {
 /// The logs of a node never show a signed URL's query.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn signed_urls_are_not_logged() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut version = version("signed", &folder.path().join("src"), &[100]);
+    let directory = tempfile::tempdir().unwrap();
+    let mut version = version("signed", &directory.path().join("src"), &[100]);
     let mut master = FakeMaster::start().await;
     version.sources.0[0] = "http://127.0.0.1:1/model.bin?X-Signature=topsecretvalue".into();
     let mut child = command(
-        &folder.path().join("models"),
+        &directory.path().join("models"),
         &master.address,
         &["--allow-source", "http://127.0.0.2:1/"],
     )

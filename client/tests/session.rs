@@ -34,12 +34,12 @@ fn peer(register: &pb::Register, seed: bool) -> pb::Peer {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn seed_downloads_a_model_and_a_second_node_replicates_it() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let mut master = FakeMaster::start().await;
-    let sources = folder.path().join("src");
+    let sources = directory.path().join("src");
     let version = version("two", &sources, &[700_000, 53, 0, 300_000]);
     let seed = node_with(
-        &folder.path().join("n1"),
+        &directory.path().join("n1"),
         &master.address,
         &["--allow-source", sources.to_str().unwrap(), "--label", "rack=r1"],
     )
@@ -50,7 +50,7 @@ async fn seed_downloads_a_model_and_a_second_node_replicates_it() {
     assert_eq!(one.register.transports, ["tcp"]);
     assert!(one.register.capacity_bytes >= one.register.free_bytes && one.register.free_bytes > 0);
     assert!(one.inventory().await.is_empty());
-    let follower = node_with(&folder.path().join("n2"), &master.address, &[]).await;
+    let follower = node_with(&directory.path().join("n2"), &master.address, &[]).await;
     let mut two = master.session().await;
 
     one.acquire(&version, 1).await;
@@ -149,13 +149,13 @@ async fn http_shows_it(node: &Node, version: &Version) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn task_survives_master_loss_and_its_outcome_is_resent_without_a_restart() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let mut master = FakeMaster::start().await;
     let address = master.address.parse().unwrap();
-    let sources = folder.path().join("src");
+    let sources = directory.path().join("src");
     let version = version("re", &sources, &[900_000]);
     let node = node_with(
-        &folder.path().join("n1"),
+        &directory.path().join("n1"),
         &master.address,
         &["--allow-source", sources.to_str().unwrap()],
     )
@@ -200,10 +200,10 @@ async fn task_survives_master_loss_and_its_outcome_is_resent_without_a_restart()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stale_fencing_token_is_refused_and_delete_removes_the_partial_copy() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let mut master = FakeMaster::start().await;
-    let version = version("fence", &folder.path().join("src"), &[900_000]);
-    let node = node_with(&folder.path().join("n1"), &master.address, &[]).await;
+    let version = version("fence", &directory.path().join("src"), &[900_000]);
+    let node = node_with(&directory.path().join("n1"), &master.address, &[]).await;
     let mut session = master.session().await;
     // There are no peers, so the task waits.
     session.replicate(&version, 5, Vec::new(), None).await;
@@ -254,14 +254,14 @@ async fn stale_fencing_token_is_refused_and_delete_removes_the_partial_copy() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn redirects_are_followed_and_dead_or_silent_masters_are_skipped() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let mut leader = FakeMaster::start().await;
     let (follower, frozen) = (FakeMaster::start().await, FakeMaster::start().await);
     follower.answer(Answer::Redirect(leader.address.clone()));
     frozen.answer(Answer::Silence);
     // The leader is not in the list; one address is dead.
     let masters = format!("127.0.0.1:1,{},{}", frozen.address, follower.address);
-    let node = node_with(&folder.path().join("n1"), &masters, &[]).await;
+    let node = node_with(&directory.path().join("n1"), &masters, &[]).await;
     let session = leader.session().await;
     assert_eq!(session.register.node_id, node.node_id());
     // The leader steps down; another one takes over.
@@ -279,7 +279,7 @@ async fn redirects_are_followed_and_dead_or_silent_masters_are_skipped() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_node_does_not_follow_a_stale_redirect_into_another_cluster() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let (follower, mut leader) = (FakeMaster::start().await, FakeMaster::start().await);
     let mut stranger = FakeMaster::start().await;
     for (master, disks) in [
@@ -290,7 +290,7 @@ async fn new_node_does_not_follow_a_stale_redirect_into_another_cluster() {
         *master.members.disk_ids.lock().unwrap() = disks.map(String::from).into();
     }
     follower.answer(Answer::Redirect(stranger.address.clone()));
-    let node = node_with(&folder.path().join("n1"), &follower.address, &[]).await;
+    let node = node_with(&directory.path().join("n1"), &follower.address, &[]).await;
     let mut asked = stranger.members.asked.subscribe();
     tokio::select! {
         _ = stranger.session() => panic!("it joined the unrelated cluster"),
@@ -307,8 +307,8 @@ async fn new_node_does_not_follow_a_stale_redirect_into_another_cluster() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn refused_node_reports_the_reason_and_registers_once_it_is_accepted() {
-    let folder = tempfile::tempdir().unwrap();
-    let secret = folder.path().join("secret");
+    let directory = tempfile::tempdir().unwrap();
+    let secret = directory.path().join("secret");
     std::fs::write(&secret, SECRET).unwrap();
     let secret = secret.to_str().unwrap();
     for (master_hello, args, code) in [
@@ -322,7 +322,7 @@ async fn refused_node_reports_the_reason_and_registers_once_it_is_accepted() {
     ] {
         let mut master =
             FakeMaster::start_on(mooncake_testing::reserve_port(), master_hello, HEARTBEAT).await;
-        let node = node_with(&folder.path().join(code), &master.address, args).await;
+        let node = node_with(&directory.path().join(code), &master.address, args).await;
         let mut status = node.status().unwrap();
         let refused = within(
             "the refusal",
@@ -345,7 +345,7 @@ async fn refused_node_reports_the_reason_and_registers_once_it_is_accepted() {
     .await;
     master.answer(Answer::Refuse("node_id_taken", "another store has this node id"));
     let node = node_with(
-        &folder.path().join("taken"),
+        &directory.path().join("taken"),
         &master.address,
         &["--cluster-secret-file", secret],
     )
@@ -370,7 +370,7 @@ fn master_is_alone(master: &mut FakeMaster) -> bool {
 /// heartbeats.
 #[test]
 fn heartbeats_continue_while_the_main_runtime_is_blocked() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let runtime = |workers| {
         tokio::runtime::Builder::new_multi_thread()
             .worker_threads(workers)
@@ -385,7 +385,7 @@ fn heartbeats_continue_while_the_main_runtime_is_blocked() {
         QUICK_HEARTBEAT,
     ));
     let node = nodes.block_on(nodes.spawn({
-        let (root, address) = (folder.path().join("n"), master.address.clone());
+        let (root, address) = (directory.path().join("n"), master.address.clone());
         async move { node_with(&root, &address, &[]).await }
     }));
     let node = node.unwrap();

@@ -306,11 +306,11 @@ async fn save(api: &Api, path: &Path, stale: bool) -> Result<BackupInfo, Failure
     let name = path
         .file_name()
         .ok_or_else(|| Failure::Usage(format!("{} is no file name", path.display())))?;
-    let folder = match path.parent() {
-        Some(folder) if !folder.as_os_str().is_empty() => folder,
+    let directory = match path.parent() {
+        Some(directory) if !directory.as_os_str().is_empty() => directory,
         _ => Path::new("."),
     };
-    let partial = Partial(folder.join(format!(
+    let partial = Partial(directory.join(format!(
         ".{}.{}.partial",
         name.to_string_lossy(),
         std::process::id()
@@ -327,8 +327,8 @@ async fn save(api: &Api, path: &Path, stale: bool) -> Result<BackupInfo, Failure
         Failure::Unreachable(format!("the backup that arrived is not whole: {failure}"))
     })?;
     std::fs::rename(&partial.0, path).map_err(cannot)?;
-    File::open(folder)
-        .and_then(|folder| folder.sync_all())
+    File::open(directory)
+        .and_then(|directory| directory.sync_all())
         .map_err(cannot)?;
     Ok(info)
 }

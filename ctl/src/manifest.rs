@@ -42,7 +42,7 @@ Subdirectories, dotfiles and empty files are included, and symbolic links are fo
     Create {
         /// Model directory or file
         #[arg(value_name = "PATH")]
-        folder: PathBuf,
+        directory: PathBuf,
         #[command(flatten)]
         model: ModelArgs,
         #[command(flatten)]
@@ -55,13 +55,13 @@ Subdirectories, dotfiles and empty files are included, and symbolic links are fo
 
 pub(crate) fn run(
     ManifestCommand::Create {
-        folder,
+        directory,
         model,
         filter,
         output,
     }: &ManifestCommand,
 ) -> Result<(), Failure> {
-    let spec = create(folder, model, filter)?;
+    let spec = create(directory, model, filter)?;
     let text = serde_json::to_string_pretty(&spec).expect("plain data always encodes") + "\n";
     match output {
         None => print!("{text}"),
@@ -250,7 +250,7 @@ mod tests {
     use std::os::unix::fs::symlink;
     use std::path::PathBuf;
 
-    fn folder() -> (tempfile::TempDir, PathBuf) {
+    fn directory() -> (tempfile::TempDir, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("my-model");
         fs::create_dir_all(root.join("sub/deep")).unwrap();
@@ -277,7 +277,7 @@ mod tests {
 
     #[test]
     fn manifest_lists_every_file_in_the_directory() {
-        let (_dir, root) = folder();
+        let (_dir, root) = directory();
         let spec = create(&root, &ModelArgs::default(), &FilterArgs::default()).unwrap();
         assert_eq!(
             paths(&spec),
@@ -308,7 +308,7 @@ mod tests {
 
     #[test]
     fn default_revision_is_derived_from_the_content() {
-        let (_dir, root) = folder();
+        let (_dir, root) = directory();
         let revision = |root: &Path| {
             create(root, &ModelArgs::default(), &FilterArgs::default())
                 .unwrap()
@@ -326,7 +326,7 @@ mod tests {
 
     #[test]
     fn urls_preserve_unusual_file_names() {
-        let (_dir, root) = folder();
+        let (_dir, root) = directory();
         let args = ModelArgs {
             url_prefix: Some(Url::parse("https://store/m%20x/").unwrap()),
             model_id: Some("org/m".into()),
@@ -346,7 +346,7 @@ mod tests {
 
     #[test]
     fn links_are_followed_and_broken_ones_are_errors() {
-        let (dir, root) = folder();
+        let (dir, root) = directory();
         let blob = dir.path().join("blob");
         fs::write(&blob, "linked").unwrap();
         symlink(&blob, root.join("link.bin")).unwrap();
@@ -381,7 +381,7 @@ mod tests {
 
     #[test]
     fn missing_or_empty_directory_and_control_characters_in_names_are_errors() {
-        let (dir, root) = folder();
+        let (dir, root) = directory();
         std::assert_matches!(
             create(
                 &dir.path().join("missing"),

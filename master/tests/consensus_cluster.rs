@@ -19,8 +19,8 @@ use tonic::transport::server::Connected as _;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_masters_replicate_a_write_and_only_the_leader_serves_reads() {
-    let folder = tempfile::tempdir().unwrap();
-    let setup = Setup::new(folder.path(), 3);
+    let directory = tempfile::tempdir().unwrap();
+    let setup = Setup::new(directory.path(), 3);
     let mut masters = setup.start_all().await;
     let leader = settled(&masters).await;
 
@@ -111,8 +111,8 @@ async fn three_masters_replicate_a_write_and_only_the_leader_serves_reads() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_master_bootstraps_and_restarts() {
-    let folder = tempfile::tempdir().unwrap();
-    let setup = Setup::new(folder.path(), 1);
+    let directory = tempfile::tempdir().unwrap();
+    let setup = Setup::new(directory.path(), 1);
     let mut masters = setup.start_all().await;
     serving(&masters).await;
     let written = masters[&1].handle.propose(&register("a:1")).await.unwrap();
@@ -134,8 +134,8 @@ async fn a_single_master_bootstraps_and_restarts() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leadership_is_transferred_to_the_requested_master() {
-    let folder = tempfile::tempdir().unwrap();
-    let setup = Setup::new(folder.path(), 3);
+    let directory = tempfile::tempdir().unwrap();
+    let setup = Setup::new(directory.path(), 3);
     let masters = setup.start_all().await;
     let first = serving(&masters).await;
     let second = setup.members.keys().copied().find(|id| *id != first).unwrap();
@@ -170,8 +170,8 @@ async fn leadership_is_transferred_to_the_requested_master() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_quorum_nothing_is_acknowledged() {
-    let folder = tempfile::tempdir().unwrap();
-    let setup = Setup::new(folder.path(), 3);
+    let directory = tempfile::tempdir().unwrap();
+    let setup = Setup::new(directory.path(), 3);
     let mut masters = setup.start_all().await;
     let leader = serving(&masters).await;
     let others: Vec<u64> = setup.members.keys().copied().filter(|id| *id != leader).collect();
@@ -241,11 +241,11 @@ async fn without_a_quorum_nothing_is_acknowledged() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_far_behind_gets_a_snapshot() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let setup = Setup {
         snapshot_every: 50,
         snapshot_keep: 5,
-        ..Setup::new(folder.path(), 3)
+        ..Setup::new(directory.path(), 3)
     };
     let mut masters = setup.start_all().await;
     let leader = settled(&masters).await;
@@ -291,8 +291,8 @@ async fn a_follower_far_behind_gets_a_snapshot() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_writers_each_read_their_own_writes() {
-    let folder = tempfile::tempdir().unwrap();
-    let setup = Setup::new(folder.path(), 3);
+    let directory = tempfile::tempdir().unwrap();
+    let setup = Setup::new(directory.path(), 3);
     let masters = setup.start_all().await;
     let leader = settled(&masters).await;
     let handle = masters[&leader].handle.clone();
@@ -338,8 +338,8 @@ async fn concurrent_writers_each_read_their_own_writes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 64)]
 async fn oversized_and_excess_proposals_are_refused_without_being_appended() {
-    let folder = tempfile::tempdir().unwrap();
-    let setup = Setup::new(folder.path(), 1);
+    let directory = tempfile::tempdir().unwrap();
+    let setup = Setup::new(directory.path(), 1);
     let masters = setup.start_all().await;
     settled(&masters).await;
     let handle = &masters[&1].handle;
@@ -387,8 +387,8 @@ async fn refused(back: &mut Local) -> BootstrapError {
 /// Wipes a follower and restarts it with changed options. Checks that the leader's call makes it fail as wiped, and
 /// that the other masters keep working.
 async fn is_told_by_the_leader(change: impl FnOnce(&mut Options)) {
-    let folder = tempfile::tempdir().unwrap();
-    let setup = Setup::new(folder.path(), 3);
+    let directory = tempfile::tempdir().unwrap();
+    let setup = Setup::new(directory.path(), 3);
     let mut masters = setup.start_all().await;
     let leader = serving(&masters).await;
     let wiped = wipe_a_follower(&setup, &mut masters, leader).await;
@@ -427,8 +427,8 @@ async fn wiped_master_with_unreachable_initial_peers_is_refused_when_the_leader_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wiped_master_is_refused_under_its_old_id() {
-    let folder = tempfile::tempdir().unwrap();
-    let setup = Setup::new(folder.path(), 3);
+    let directory = tempfile::tempdir().unwrap();
+    let setup = Setup::new(directory.path(), 3);
     let mut masters = setup.start_all().await;
     let leader = serving(&masters).await;
     masters[&leader].handle.propose(&register("a:1")).await.unwrap();
@@ -484,8 +484,8 @@ async fn a_wiped_master_is_refused_under_its_old_id() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connections_with_wrong_secret_cluster_or_purpose_are_refused_with_the_reason() {
-    let folder = tempfile::tempdir().unwrap();
-    let setup = Setup::new(folder.path(), 1);
+    let directory = tempfile::tempdir().unwrap();
+    let setup = Setup::new(directory.path(), 1);
     let mut masters = setup.start_all().await;
     serving(&masters).await;
     let address = setup.members[&1].rpc.clone();
@@ -527,8 +527,8 @@ async fn connections_with_wrong_secret_cluster_or_purpose_are_refused_with_the_r
 
 #[tokio::test(flavor = "multi_thread")]
 async fn probe_reports_which_members_the_master_can_reach() {
-    let folder = tempfile::tempdir().unwrap();
-    let setup = Setup::new(folder.path(), 3);
+    let directory = tempfile::tempdir().unwrap();
+    let setup = Setup::new(directory.path(), 3);
     let mut masters = setup.start_all().await;
     let leader = serving(&masters).await;
     let others: Vec<u64> = setup.members.keys().copied().filter(|id| *id != leader).collect();

@@ -25,7 +25,7 @@ const HOST: &str = "acknowledged_writes_survive_kill_9_of_the_leader";
 async fn child_master() {
     let Ok(what) = std::env::var(CHILD) else { return };
     let setup: Vec<&str> = what.split(' ').collect();
-    let [id, folder, members] = setup[..] else {
+    let [id, directory, members] = setup[..] else {
         panic!("{what}")
     };
     let members = members
@@ -33,7 +33,7 @@ async fn child_master() {
         .unwrap()
         .0;
     let setup = Setup {
-        folder: folder.into(),
+        directory: directory.into(),
         members,
         snapshot_every: 100,
         snapshot_keep: 20,
@@ -107,7 +107,7 @@ impl Puppet {
     fn run(mut process: Process, setup: &Setup, id: u64) -> Self {
         let members = mooncake_master::config::InitialCluster(setup.members.clone());
         let mut child = process
-            .env(CHILD, format!("{id} {} {members}", setup.folder.display()))
+            .env(CHILD, format!("{id} {} {members}", setup.directory.display()))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
@@ -274,11 +274,11 @@ async fn equal_digests(setup: &Setup, ids: &[u64], at_least: u64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_writes_survive_kill_9_of_the_leader() {
     child_master().await;
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let setup = Setup {
         snapshot_every: 100,
         snapshot_keep: 20,
-        ..Setup::new(folder.path(), 3)
+        ..Setup::new(directory.path(), 3)
     };
     let ids = [1, 2, 3];
     let mut masters: BTreeMap<u64, Puppet> = ids.iter().map(|id| (*id, Puppet::start(&setup, *id))).collect();
@@ -338,8 +338,8 @@ async fn acknowledged_writes_survive_kill_9_of_the_leader() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn follower_resumed_after_a_freeze_does_not_depose_the_leader() {
-    let folder = tempfile::tempdir().unwrap();
-    let setup = Setup::new(folder.path(), 3);
+    let directory = tempfile::tempdir().unwrap();
+    let setup = Setup::new(directory.path(), 3);
     let ids = [1, 2, 3];
     let masters: BTreeMap<u64, Puppet> = ids.iter().map(|id| (*id, Puppet::start(&setup, *id))).collect();
     // Allow retries: a disruptive follower would change the term in every round, but a stalled test machine may do so
@@ -370,8 +370,8 @@ async fn follower_resumed_after_a_freeze_does_not_depose_the_leader() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_resumed_after_a_freeze_steps_down_and_serves_no_stale_read() {
-    let folder = tempfile::tempdir().unwrap();
-    let setup = Setup::new(folder.path(), 3);
+    let directory = tempfile::tempdir().unwrap();
+    let setup = Setup::new(directory.path(), 3);
     let ids = [1, 2, 3];
     let mut masters: BTreeMap<u64, Puppet> = ids.iter().map(|id| (*id, Puppet::start(&setup, *id))).collect();
     let old = agreed_leader(&setup, &ids).await;
@@ -404,8 +404,8 @@ async fn leader_resumed_after_a_freeze_steps_down_and_serves_no_stale_read() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failing_disk_ends_the_process_and_loses_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let setup = Setup::new(folder.path(), 1);
+    let directory = tempfile::tempdir().unwrap();
+    let setup = Setup::new(directory.path(), 1);
     let mut master = Puppet::start_with_failing_disk(&setup, 1, 1024);
     agreed_leader(&setup, &[1]).await;
     let mut acknowledged = 0;
@@ -450,7 +450,7 @@ struct Binary {
 impl Binary {
     fn start(setup: &Setup, id: u64, more: &[&str]) -> Self {
         let members = mooncake_master::config::InitialCluster(setup.members.clone()).to_string();
-        let data = setup.folder.join(format!("m{id}"));
+        let data = setup.directory.join(format!("m{id}"));
         let secret = setup.secret_file();
         let id_text = id.to_string();
         let address = &setup.members[&id];
@@ -531,8 +531,8 @@ impl Drop for Binary {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn binary_transfers_leadership_on_sigterm_rejoins_and_is_refused_if_wiped() {
-    let folder = tempfile::tempdir().unwrap();
-    let setup = Setup::new(folder.path(), 3);
+    let directory = tempfile::tempdir().unwrap();
+    let setup = Setup::new(directory.path(), 3);
     let ids = [1, 2, 3];
     let mut masters: BTreeMap<u64, Binary> = ids
         .iter()
@@ -574,7 +574,7 @@ async fn binary_transfers_leadership_on_sigterm_rejoins_and_is_refused_if_wiped(
     // Once wiped, the master is refused, with the reason and an exit code that a supervisor can see.
     masters.get_mut(&leader).unwrap().signal("KILL");
     masters.get_mut(&leader).unwrap().end().await;
-    std::fs::remove_dir_all(folder.path().join(format!("m{leader}"))).unwrap();
+    std::fs::remove_dir_all(directory.path().join(format!("m{leader}"))).unwrap();
     let mut wiped = Binary::start(&setup, leader, &[]);
     assert_eq!(wiped.end().await.code(), Some(3));
     assert!(
@@ -589,8 +589,8 @@ async fn binary_transfers_leadership_on_sigterm_rejoins_and_is_refused_if_wiped(
 async fn a_dead_leader_is_replaced_without_waiting_for_a_time_out() {
     const NEVER: [&str; 4] = ["--election-min-ms", "600000", "--election-max-ms", "600001"];
     const STANDS: &str = "dead or unresponsive: starting an election";
-    let folder = tempfile::tempdir().unwrap();
-    let setup = Setup::new(folder.path(), 3);
+    let directory = tempfile::tempdir().unwrap();
+    let setup = Setup::new(directory.path(), 3);
     let ids = [1, 2, 3];
     let mut masters: BTreeMap<u64, Binary> = ids
         .iter()
@@ -642,9 +642,9 @@ async fn a_dead_leader_is_replaced_without_waiting_for_a_time_out() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn masters_with_different_secrets_log_the_mismatch_and_form_no_cluster() {
-    let folder = tempfile::tempdir().unwrap();
-    let setup = Setup::new(folder.path(), 2);
-    let other = folder.path().join("other");
+    let directory = tempfile::tempdir().unwrap();
+    let setup = Setup::new(directory.path(), 2);
+    let other = directory.path().join("other");
     std::fs::write(&other, "the secret of somebody else").unwrap();
     let right = Binary::start(&setup, 1, &[]);
     let wrong = Binary::start(&setup, 2, &["--cluster-secret-file", other.to_str().unwrap()]);
@@ -655,8 +655,8 @@ async fn masters_with_different_secrets_log_the_mismatch_and_form_no_cluster() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_configurations_exit_with_the_reason() {
-    let folder = tempfile::tempdir().unwrap();
-    let data = folder.path().join("data");
+    let directory = tempfile::tempdir().unwrap();
+    let data = directory.path().join("data");
     let data = data.to_str().unwrap();
     let failing = async |arguments: &[&str], code: i32, why: &str| {
         let mut process = Binary::run(arguments);
@@ -722,8 +722,8 @@ async fn invalid_configurations_exit_with_the_reason() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn second_signal_stops_the_master_without_waiting_for_the_drain() {
-    let folder = tempfile::tempdir().unwrap();
-    let setup = Setup::new(folder.path(), 2);
+    let directory = tempfile::tempdir().unwrap();
+    let setup = Setup::new(directory.path(), 2);
     let drain = ["--drain-ms", "600000"];
     let mut one = Binary::start(&setup, 1, &drain);
     let _two = Binary::start(&setup, 2, &drain);

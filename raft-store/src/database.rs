@@ -27,7 +27,7 @@ use crate::sabotage;
 pub(crate) const CF_LOG: &str = "log";
 pub(crate) const CF_META: &str = "meta";
 
-pub(crate) const DB_FOLDER: &str = "db";
+pub(crate) const DB_DIRECTORY: &str = "db";
 const WITNESS_FILE: &str = "acknowledged";
 const WITNESS_MAGIC: [u8; 8] = *b"MCRACKN\n";
 /// The format version of the witness file. There has been only one so far.
@@ -110,21 +110,21 @@ struct Rocks {
 
 impl Rocks {
     fn open(path: &Path, drop_sync: bool) -> Result<(Self, bool), OpenError> {
-        let folder = path.join(DB_FOLDER);
+        let directory = path.join(DB_DIRECTORY);
         let failed = |what| {
-            move |error| OpenError::Folder {
+            move |error| OpenError::Directory {
                 path: path.to_owned(),
                 what,
                 error,
             }
         };
         create_private_dir(path).map_err(failed("creating it"))?;
-        create_private_dir(&folder).map_err(failed("creating the database"))?;
+        create_private_dir(&directory).map_err(failed("creating the database"))?;
         let witness_path = path.join(WITNESS_FILE);
         let exists = |path: &Path| path.try_exists();
         // RocksDB writes its CURRENT file last when it creates a database, so without that file there is no data to
         // lose.
-        let has_db = exists(&folder.join("CURRENT")).map_err(failed("looking for the database"))?;
+        let has_db = exists(&directory.join("CURRENT")).map_err(failed("looking for the database"))?;
         let has_witness = exists(&witness_path).map_err(failed("looking for the witness file"))?;
         if has_db && !has_witness {
             let detail = "the file is missing beside a database".to_owned();
@@ -179,11 +179,16 @@ impl Rocks {
             options.set_compression_type(rocksdb::DBCompressionType::None);
             ColumnFamilyDescriptor::new(name, options)
         };
-        let open =
-            || DB::open_cf_descriptors(&options, &folder, ["default", CF_LOG, CF_META].map(column_family));
+        let open = || {
+            DB::open_cf_descriptors(
+                &options,
+                &directory,
+                ["default", CF_LOG, CF_META].map(column_family),
+            )
+        };
         let db = open().or_else(|error| match error.kind() {
             rocksdb::ErrorKind::Corruption => {
-                crate::torn_log::open_shortened(&folder, || open().ok()).ok_or(error)
+                crate::torn_log::open_shortened(&directory, || open().ok()).ok_or(error)
             }
             _ => Err(error),
         });
@@ -205,7 +210,7 @@ impl Rocks {
         if !has_db {
             // Sync the new directory entries, which must be as durable as the data that will be acknowledged inside
             // them.
-            let sync = |folder: &Path| File::open(folder)?.sync_all();
+            let sync = |directory: &Path| File::open(directory)?.sync_all();
             sync(path).map_err(failed("syncing the new folder"))?;
             match sync(&path.join("..")) {
                 // An unreadable parent cannot be synced. On journaling file systems, syncing the directory has already
@@ -299,13 +304,13 @@ fn encode_witness(sequence: u64) -> [u8; WITNESS_BYTES] {
     bytes
 }
 
-fn create_witness(folder: &Path, path: &Path) -> io::Result<()> {
+fn create_witness(directory: &Path, path: &Path) -> io::Result<()> {
     // Write a temporary file and rename it, so that a crash cannot leave a torn file that the next start would refuse.
     let partial = path.with_extension("partial");
     std::fs::write(&partial, encode_witness(0))?;
     File::open(&partial)?.sync_all()?;
     std::fs::rename(&partial, path)?;
-    File::open(folder)?.sync_all()
+    File::open(directory)?.sync_all()
 }
 
 fn read_witness(file: &File) -> Result<u64, String> {
@@ -323,8 +328,8 @@ fn read_witness(file: &File) -> Result<u64, String> {
 
 /// Resets the witness file to sequence number 0, as if nothing had been acknowledged.
 #[cfg(test)]
-pub(crate) fn reset_witness(folder: &Path) {
-    std::fs::write(folder.join(WITNESS_FILE), encode_witness(0)).unwrap();
+pub(crate) fn reset_witness(directory: &Path) {
+    std::fs::write(directory.join(WITNESS_FILE), encode_witness(0)).unwrap();
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ pub(crate) const REPLACE_MASTER: &str = "This master must not go on with what is
 pub enum OpenError {
     /// A file system operation in the data directory failed.
     #[error("data folder {}: {what}: {error}. Check that the path exists, that this user may write there, and that the disk is not full", path.display())]
-    Folder {
+    Directory {
         /// The directory or file.
         path: PathBuf,
         /// What was attempted.

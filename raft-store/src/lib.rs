@@ -55,7 +55,7 @@ pub use log_store::{LogReader, LogStore, MAX_READ_BYTES};
 pub use machine::StateMachine;
 pub use meta::Identity;
 pub use offline::{
-    FORMER_MEMBERS_FILE, IDENTITY_FILE, NewLife, Offline, create_folder, create_folder_on, is_vacant,
+    FORMER_MEMBERS_FILE, IDENTITY_FILE, NewLife, Offline, create_directory, create_directory_on, is_vacant,
 };
 pub use private_dir::create_private_dir;
 pub use probe::DiskProbe;

@@ -19,7 +19,7 @@ use crate::private_dir::create_private_dir;
 use crate::records;
 use crate::snapshot::Snapshots;
 use crate::snapshot_file::Encoder;
-use crate::store::{SNAPSHOT_FOLDER, check_whole};
+use crate::store::{SNAPSHOT_DIRECTORY, check_whole};
 use crate::types::{Entry, LogId, NodeId, SnapshotMeta, Vote};
 
 /// The marker file that exists while offline work is in progress. Its first line is the command's name. The rest is a
@@ -88,7 +88,7 @@ impl Offline {
         let identity =
             identity.ok_or_else(|| unfit("it holds no master's data yet, so there is nothing to recover"))?;
         let last = records::verify(&database, &meta)?;
-        let snapshots = Snapshots::open(&path.join(SNAPSHOT_FOLDER))?;
+        let snapshots = Snapshots::open(&path.join(SNAPSHOT_DIRECTORY))?;
         let covered = snapshots.current().and_then(|snapshot| snapshot.meta.last_log_id);
         check_whole(path, meta.purged, last, meta.committed, covered)?;
         snapshots.tidy()?;
@@ -231,7 +231,7 @@ impl Offline {
     }
 
     fn failed(&self, what: &'static str) -> impl FnOnce(io::Error) -> OpenError + use<> {
-        folder_error(&self.path, what)
+        directory_error(&self.path, what)
     }
 }
 
@@ -249,21 +249,21 @@ pub(crate) fn cut_off_after(
 }
 
 /// The file with the former members' addresses, which the caller writes in a restored or recovered directory. It may be
-/// written before [`create_folder`].
+/// written before [`create_directory`].
 pub const FORMER_MEMBERS_FILE: &str = "former-members";
 /// The file with the former members' disk ids. The caller writes it like [`FORMER_MEMBERS_FILE`].
 pub const IDENTITY_FILE: &str = "identity";
 
 /// Creates the data directory of a master that starts from a snapshot. `path` must not exist, or must hold nothing but
 /// `lost+found`, [`FORMER_MEMBERS_FILE`] and [`IDENTITY_FILE`]. `disk_id` must be the one in the membership of `new`.
-pub fn create_folder(
+pub fn create_directory(
     path: impl AsRef<Path>,
     cluster_id: &str,
     node_id: NodeId,
     disk_id: &str,
     new: &NewLife,
 ) -> Result<(), OpenError> {
-    create_folder_on(path.as_ref(), None, cluster_id, node_id, disk_id, new)
+    create_directory_on(path.as_ref(), None, cluster_id, node_id, disk_id, new)
 }
 
 fn open_database(path: &Path, engine: Option<Arc<dyn AsyncEngine>>) -> Result<Database, OpenError> {
@@ -273,8 +273,8 @@ fn open_database(path: &Path, engine: Option<Arc<dyn AsyncEngine>>) -> Result<Da
     })
 }
 
-/// Like [`create_folder`], with the log in `engine` instead of RocksDB.
-pub fn create_folder_on(
+/// Like [`create_directory`], with the log in `engine` instead of RocksDB.
+pub fn create_directory_on(
     path: &Path,
     engine: Option<Arc<dyn AsyncEngine>>,
     cluster_id: &str,
@@ -282,7 +282,7 @@ pub fn create_folder_on(
     disk_id: &str,
     new: &NewLife,
 ) -> Result<(), OpenError> {
-    let failed = |what| folder_error(path, what);
+    let failed = |what| directory_error(path, what);
     check_finished(path)?;
     match fs::read_dir(path).map(holds_something) {
         Ok(true) => {
@@ -306,7 +306,7 @@ pub fn create_folder_on(
         disk_id: disk_id.to_owned(),
     };
     meta::create(&database, &identity)?;
-    let snapshots = Snapshots::open(&path.join(SNAPSHOT_FOLDER))?;
+    let snapshots = Snapshots::open(&path.join(SNAPSHOT_DIRECTORY))?;
     snapshots
         .store(&new.meta, &new.state)
         .map_err(failed("writing the snapshot"))?;
@@ -344,7 +344,7 @@ fn holds_something(entries: fs::ReadDir) -> bool {
     })
 }
 
-/// Whether `path` is absent or empty enough for [`create_folder`].
+/// Whether `path` is absent or empty enough for [`create_directory`].
 pub fn is_vacant(path: &Path) -> bool {
     fs::read_dir(path).map_or_else(
         |error| error.kind() == io::ErrorKind::NotFound,
@@ -386,7 +386,7 @@ fn unmark(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-fn folder_error(path: &Path, what: &'static str) -> impl FnOnce(io::Error) -> OpenError + use<> {
+fn directory_error(path: &Path, what: &'static str) -> impl FnOnce(io::Error) -> OpenError + use<> {
     let path = path.to_owned();
-    move |error| OpenError::Folder { path, what, error }
+    move |error| OpenError::Directory { path, what, error }
 }

@@ -34,7 +34,7 @@ pub(crate) enum Step {
     Write,
     SyncFile,
     Rename,
-    SyncFolder,
+    SyncDirectory,
     RemoveOld,
     Done,
 }
@@ -53,7 +53,7 @@ pub(crate) struct Snapshots {
     pub(crate) writing_since: Mutex<Option<std::time::Instant>>,
     /// The store's asynchronous engine, if it has one, which delays snapshot writes too.
     pub(crate) engine: Option<std::sync::Arc<dyn crate::engine::AsyncEngine>>,
-    folder: PathBuf,
+    directory: PathBuf,
     /// The newest snapshot. The lock is held only to clone or swap it, so it may be taken on an async thread.
     current: Mutex<Option<Snapshot>>,
     /// Held on a blocking thread from a replacement's rename onwards, so that a locally built snapshot and a received
@@ -76,23 +76,23 @@ fn file_name(meta: &SnapshotMeta) -> String {
     format!("snapshot-{term:020}-{next:020}{SUFFIX}")
 }
 
-fn sync_folder(folder: &Path) -> io::Result<()> {
-    File::open(folder)?.sync_all()
+fn sync_directory(directory: &Path) -> io::Result<()> {
+    File::open(directory)?.sync_all()
 }
 
 impl Snapshots {
     /// Opens or creates the directory, and checks the newest snapshot. Removes nothing: see [`tidy`](Self::tidy).
-    pub(crate) fn open(folder: &Path) -> Result<Self, OpenError> {
+    pub(crate) fn open(directory: &Path) -> Result<Self, OpenError> {
         let failed = |what| {
-            move |error| OpenError::Folder {
-                path: folder.to_owned(),
+            move |error| OpenError::Directory {
+                path: directory.to_owned(),
                 what,
                 error,
             }
         };
-        create_private_dir(folder).map_err(failed("creating the snapshot folder"))?;
+        create_private_dir(directory).map_err(failed("creating the snapshot folder"))?;
         let (mut whole, mut leftovers) = (Vec::new(), Vec::new());
-        for entry in fs::read_dir(folder).map_err(failed("listing the snapshots"))? {
+        for entry in fs::read_dir(directory).map_err(failed("listing the snapshots"))? {
             let path = entry.map_err(failed("listing the snapshots"))?.path();
             match path.file_name().and_then(|name| name.to_str()) {
                 Some(name) if name.ends_with(SUFFIX) => whole.push(path),
@@ -110,13 +110,13 @@ impl Snapshots {
         };
         leftovers.append(&mut whole);
         // The directory's own entry must be durable too, before a snapshot in it is relied on.
-        for folder in [Some(folder), folder.parent()].into_iter().flatten() {
-            sync_folder(folder).map_err(failed("syncing the snapshot folder"))?;
+        for directory in [Some(directory), directory.parent()].into_iter().flatten() {
+            sync_directory(directory).map_err(failed("syncing the snapshot folder"))?;
         }
         Ok(Self {
             writing_since: Mutex::default(),
             engine: None,
-            folder: folder.to_owned(),
+            directory: directory.to_owned(),
             current: Mutex::new(current),
             replacing: Mutex::new(true),
             leftovers: Mutex::new(leftovers),
@@ -130,7 +130,7 @@ impl Snapshots {
     pub(crate) fn tidy(&self) -> Result<(), OpenError> {
         for path in std::mem::take(&mut *self.leftovers.lock()) {
             tracing::info!(path = %path.display(), "removing an older or unfinished snapshot");
-            fs::remove_file(&path).map_err(|error| OpenError::Folder {
+            fs::remove_file(&path).map_err(|error| OpenError::Directory {
                 path,
                 what: "removing an older or unfinished snapshot",
                 error,
@@ -210,7 +210,7 @@ impl Snapshots {
     /// Makes a received snapshot, or another store's, the current one. Blocking. The caller must have checked `data`,
     /// and `meta` must be its metadata.
     pub(crate) fn adopt(&self, meta: &SnapshotMeta, data: &SnapshotData) -> io::Result<()> {
-        let ours = data.path().parent() == Some(self.folder.as_path());
+        let ours = data.path().parent() == Some(self.directory.as_path());
         if !(ours && data.is_partial()) {
             // This is either the current snapshot, which needs no work, or another store's file, which is copied and
             // not moved.
@@ -250,11 +250,11 @@ impl Snapshots {
 
     /// Renames a durable partial file and makes it the current snapshot. The caller holds `replacing`.
     fn publish(&self, partial: &Path, meta: &SnapshotMeta) -> io::Result<Snapshot> {
-        let path = self.folder.join(file_name(meta));
+        let path = self.directory.join(file_name(meta));
         self.step(Step::Rename);
         fs::rename(partial, &path)?;
-        self.step(Step::SyncFolder);
-        sync_folder(&self.folder)?;
+        self.step(Step::SyncDirectory);
+        sync_directory(&self.directory)?;
         self.step(Step::RemoveOld);
         let new = Snapshot {
             meta: meta.clone(),
@@ -286,7 +286,7 @@ impl Snapshots {
     /// Returns an unused path for a partial file. A counter suffices, because old partial files are removed at startup.
     fn partial_path(&self) -> PathBuf {
         let number = self.next_partial.fetch_add(1, Ordering::Relaxed);
-        self.folder.join(format!("{number}{PARTIAL_SUFFIX}"))
+        self.directory.join(format!("{number}{PARTIAL_SUFFIX}"))
     }
 
     #[cfg(not(test))]

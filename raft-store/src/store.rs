@@ -23,7 +23,7 @@ use crate::tail::Tail;
 use crate::types::{LogId, NodeId, Vote};
 use crate::writer::{Writer, WriterThread};
 
-pub(crate) const SNAPSHOT_FOLDER: &str = "snapshots";
+pub(crate) const SNAPSHOT_DIRECTORY: &str = "snapshots";
 
 /// The identity of the master that opens the data directory.
 #[derive(Clone, Debug)]
@@ -87,12 +87,15 @@ impl Store {
         between();
         let (database, created) = Database::open(path, drop_sync)?;
         offline::check_finished(path)?;
-        let snapshot_folder = path.join(SNAPSHOT_FOLDER);
-        if created && has_snapshots(&snapshot_folder) {
+        let snapshot_directory = path.join(SNAPSHOT_DIRECTORY);
+        if created && has_snapshots(&snapshot_directory) {
             return Err(OpenError::Damaged {
                 path: path.to_owned(),
                 record: "the database".into(),
-                detail: format!("it is missing, but {} holds snapshots", snapshot_folder.display()),
+                detail: format!(
+                    "it is missing, but {} holds snapshots",
+                    snapshot_directory.display()
+                ),
             });
         }
         Self::load(path, options, database, None)
@@ -116,7 +119,7 @@ impl Store {
     ) -> Result<Self, OpenError> {
         let (identity, meta) = meta::load(&database, &options.cluster_id, options.node_id)?;
         let last = records::verify(&database, &meta)?;
-        let mut snapshots = Snapshots::open(&path.join(SNAPSHOT_FOLDER))?;
+        let mut snapshots = Snapshots::open(&path.join(SNAPSHOT_DIRECTORY))?;
         snapshots.engine.clone_from(&engine);
         let snapshot = snapshots.current();
         let covered = snapshot.as_ref().and_then(|snapshot| snapshot.meta.last_log_id);
@@ -135,7 +138,7 @@ impl Store {
         let database = Arc::new(database);
         let tail = Arc::new(Tail::new(&meta, last));
         let (queue, writer) = Writer::spawn(Arc::clone(&database), Arc::clone(&tail), fatal.clone(), engine)
-            .map_err(|error| OpenError::Folder {
+            .map_err(|error| OpenError::Directory {
                 path: path.to_owned(),
                 what: "starting the writer thread",
                 error,
@@ -204,7 +207,7 @@ impl Store {
     /// Returns a handle for checking that the disk still works.
     pub fn disk_probe(&self) -> crate::DiskProbe {
         crate::DiskProbe {
-            database_dir: self.log.database.path().join(crate::database::DB_FOLDER),
+            database_dir: self.log.database.path().join(crate::database::DB_DIRECTORY),
             snapshots: Arc::downgrade(&self.snapshots),
         }
     }
@@ -309,8 +312,8 @@ impl SnapshotInbox {
     }
 }
 
-fn has_snapshots(folder: &Path) -> bool {
-    std::fs::read_dir(folder).is_ok_and(|mut entries| entries.next().is_some())
+fn has_snapshots(directory: &Path) -> bool {
+    std::fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_some())
 }
 
 /// Checks that the snapshot, the log and the committed index are consistent, with no entries missing between them.

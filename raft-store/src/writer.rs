@@ -314,8 +314,8 @@ mod tests {
     #[test]
     fn queued_appends_share_one_sync_and_are_acknowledged_in_order() {
         const APPENDS: u64 = 200;
-        let folder = tempfile::tempdir().unwrap();
-        let (database, _) = Database::open(folder.path(), false).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let (database, _) = Database::open(directory.path(), false).unwrap();
         let (database, tail) = (Arc::new(database), Arc::new(Tail::new(&Meta::default(), None)));
         let room = Arc::new(Semaphore::new(Semaphore::MAX_PERMITS));
         let (queue, thread) =
@@ -377,8 +377,8 @@ mod tests {
 
     #[test]
     fn after_a_failure_nothing_is_written_or_acknowledged() {
-        let folder = tempfile::tempdir().unwrap();
-        let (database, _) = Database::open(folder.path(), false).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let (database, _) = Database::open(directory.path(), false).unwrap();
         let (database, tail, fatal) = (
             Arc::new(database),
             Arc::new(Tail::new(&Meta::default(), None)),

@@ -81,12 +81,12 @@ impl DiskLog {
 }
 
 /// Reads the snapshot and log in the data directory of master `node_id`, which must be stopped.
-pub async fn read(folder: &Path, cluster_id: &str, node_id: u64) -> Result<DiskLog> {
+pub async fn read(directory: &Path, cluster_id: &str, node_id: u64) -> Result<DiskLog> {
     let options = OpenOptions {
         cluster_id: cluster_id.to_owned(),
         node_id,
     };
-    let path = folder.to_owned();
+    let path = directory.to_owned();
     let (base, store) = tokio::task::spawn_blocking(move || -> Result<_> {
         // Read the snapshot before opening the store, because each locks the directory.
         let base = base(&path)?;
@@ -105,7 +105,8 @@ pub async fn read(folder: &Path, cluster_id: &str, node_id: u64) -> Result<DiskL
         at = last.log_id.index() + 1;
         for entry in piece {
             let decoded = LogEntry::decode(&entry);
-            entries.push(decoded.with_context(|| format!("entry {} of {}", entry.log_id, folder.display()))?);
+            entries
+                .push(decoded.with_context(|| format!("entry {} of {}", entry.log_id, directory.display()))?);
         }
     }
     drop((reader, log));
@@ -113,8 +114,8 @@ pub async fn read(folder: &Path, cluster_id: &str, node_id: u64) -> Result<DiskL
     Ok(DiskLog { base, entries })
 }
 
-fn base(folder: &Path) -> Result<Option<Base>> {
-    let Some((meta, mut bytes)) = Offline::open(folder)?.snapshot()? else {
+fn base(directory: &Path) -> Result<Option<Base>> {
+    let Some((meta, mut bytes)) = Offline::open(directory)?.snapshot()? else {
         return Ok(None);
     };
     let last = meta.last_log_id.context("a snapshot of nothing")?;
@@ -122,7 +123,7 @@ fn base(folder: &Path) -> Result<Option<Base>> {
         index: last.index(),
         term: last.committed_leader_id().term,
         state: State::read_snapshot(&mut bytes)
-            .with_context(|| format!("the snapshot in {}", folder.display()))?,
+            .with_context(|| format!("the snapshot in {}", directory.display()))?,
     }))
 }
 

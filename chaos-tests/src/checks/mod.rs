@@ -167,7 +167,7 @@ pub struct Evidence {
     /// The times at which the whole machine stalled.
     pub standstills: Vec<Standstill>,
     /// The results of hashing staged directories.
-    pub folders: Vec<FolderSeen>,
+    pub directories: Vec<FolderSeen>,
     /// What jobs staged after a model was disturbed.
     pub copies: Vec<CopiesSeen>,
     /// Operations on the pool.
@@ -199,7 +199,7 @@ impl Evidence {
                 Record::Op(op) => evidence.ops.push(op),
                 Record::Event(event) => evidence.events.push(event),
                 Record::Master(seen) => evidence.masters.push(seen),
-                Record::Folder(seen) => evidence.folders.push(seen),
+                Record::Folder(seen) => evidence.directories.push(seen),
                 Record::Copies(seen) => evidence.copies.push(seen),
                 Record::StaleReport(_) => evidence.stale_sent += 1,
                 Record::Standstill(still) => evidence.standstills.push(still),
@@ -233,8 +233,8 @@ impl Evidence {
     /// Reads the logs of the stopped masters, given as Raft id and data directory, and replays the committed entries.
     pub async fn replay(&mut self, disks: &[(u64, PathBuf)], cluster_id: &str) -> Result<()> {
         let mut logs = Vec::new();
-        for (id, folder) in disks {
-            logs.push((*id, log::read(folder, cluster_id, *id).await?));
+        for (id, directory) in disks {
+            logs.push((*id, log::read(directory, cluster_id, *id).await?));
         }
         let (committed, asked) = (self.applied_index(), self.asks());
         let replay = tokio::task::spawn_blocking(move || {

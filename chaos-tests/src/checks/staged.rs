@@ -9,19 +9,23 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) fn check(evidence: &Evidence, findings: &mut Findings) {
     let mut looked: BTreeMap<(&str, &str, u64), &crate::history::FolderSeen> = BTreeMap::new();
-    for folder in &evidence.folders {
+    for directory in &evidence.directories {
         let first = looked
-            .entry((folder.node.as_str(), folder.path.as_str(), folder.attempt))
-            .or_insert(folder);
-        if folder.at_us < first.at_us {
-            *first = folder;
+            .entry((
+                directory.node.as_str(),
+                directory.path.as_str(),
+                directory.attempt,
+            ))
+            .or_insert(directory);
+        if directory.at_us < first.at_us {
+            *first = directory;
         }
     }
-    for folder in looked.values() {
-        if let Some(fault) = &folder.fault {
+    for directory in looked.values() {
+        if let Some(fault) = &directory.fault {
             findings.add(format!(
                 "{} on {}, staged by attempt {}, looked at at {} µs: {fault}",
-                folder.path, folder.node, folder.attempt, folder.at_us
+                directory.path, directory.node, directory.attempt, directory.at_us
             ));
         }
     }
@@ -52,14 +56,14 @@ mod tests {
 
     const NAME: &str = "staged";
 
-    fn run(folders: &[(u64, Option<&str>)]) -> u64 {
-        let folders: Vec<_> = folders.iter().map(|(at, fault)| (*at, 1, *fault)).collect();
-        run_of(&[1], &folders)
+    fn run(directories: &[(u64, Option<&str>)]) -> u64 {
+        let directories: Vec<_> = directories.iter().map(|(at, fault)| (*at, 1, *fault)).collect();
+        run_of(&[1], &directories)
     }
 
     /// The number of violations, given responses that report a copy as staged by `attempts`, and audits of its
     /// directory as (time, attempt, damage found).
-    fn run_of(attempts: &[u64], folders: &[(u64, u64, Option<&str>)]) -> u64 {
+    fn run_of(attempts: &[u64], directories: &[(u64, u64, Option<&str>)]) -> u64 {
         let mut run = Run::new();
         for (at, attempt) in attempts.iter().enumerate() {
             let mut staged = placement("n", PlacementState::Staged, *attempt);
@@ -70,7 +74,7 @@ mod tests {
             };
             run.answer_job(&at.to_string(), 0, 1, seen);
         }
-        run.evidence.folders = folders
+        run.evidence.directories = directories
             .iter()
             .map(|(at_us, attempt, fault)| FolderSeen {
                 at_us: *at_us,

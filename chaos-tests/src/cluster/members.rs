@@ -16,12 +16,12 @@ impl Cluster {
     /// Prepares another master on loopback with an unused id, and returns its index. It is not started, is in no
     /// `--initial-cluster`, and does not bootstrap.
     pub fn add_master(&mut self) -> Result<usize> {
-        let folder = self.dir.join(format!("master-{}", self.unused_id()));
+        let directory = self.dir.join(format!("master-{}", self.unused_id()));
         let seat = Seat {
             address: loopback(),
             http: loopback(),
             namespace: None,
-            folder,
+            directory,
         };
         self.add_master_at(seat)
     }
@@ -35,7 +35,7 @@ impl Cluster {
             first.args(),
             &[
                 ("--node-id", &id.to_string()),
-                ("--data-dir", &seat.folder.display().to_string()),
+                ("--data-dir", &seat.directory.display().to_string()),
                 ("--rpc-address", &seat.address),
                 ("--http-address", &seat.http),
             ],
@@ -45,7 +45,7 @@ impl Cluster {
             .in_namespace(seat.namespace);
         self.masters.push(process);
         self.ids.push(id);
-        self.data_dirs.push(seat.folder);
+        self.data_dirs.push(seat.directory);
         self.endpoints.push(format!("http://{}", seat.http));
         self.rpc_addresses.push(seat.address);
         let master = self.masters.len() - 1;
@@ -71,18 +71,18 @@ impl Cluster {
         let id = self.unused_id();
         let old = &mut self.masters[master];
         old.kill();
-        let folder = self.data_dirs[master].with_file_name(format!("master-{id}"));
+        let directory = self.data_dirs[master].with_file_name(format!("master-{id}"));
         let args = joining(
             old.args(),
             &[
                 ("--node-id", &id.to_string()),
-                ("--data-dir", &folder.display().to_string()),
+                ("--data-dir", &directory.display().to_string()),
             ],
         );
         let new = old.successor(&self.dir, &format!("master-{id}"), args);
         let old = std::mem::replace(old, new);
         let old_id = std::mem::replace(&mut self.ids[master], id);
-        self.data_dirs[master] = folder;
+        self.data_dirs[master] = directory;
         self.retired.push((old_id, old));
         self.enroll_master(master)?;
         Ok(old_id)

@@ -209,11 +209,11 @@ impl Testbed {
         self.allow_slow_disks()
     }
 
-    /// The liveness check: creates a model in the served `folder`, and stages it on a client through the load balancer.
+    /// The liveness check: creates a model in the served `directory`, and stages it on a client through the load balancer.
     /// The job is named `id`. If it fails because the node was down, it is retried with a suffix on the id.
-    pub async fn complete_new_job(&self, folder: &Path, id: &str, client: usize) -> Result<()> {
+    pub async fn complete_new_job(&self, directory: &Path, id: &str, client: usize) -> Result<()> {
         let (model, node) = (
-            Model::create(&folder.join(id), id, &[("weights.bin", 4096)])?,
+            Model::create(&directory.join(id), id, &[("weights.bin", 4096)])?,
             &self.cluster.nodes[client],
         );
         let mut body = model.request(id, &format!("{}/{id}", self.source()?.url), node, &[node])?;

@@ -129,7 +129,7 @@ pub(super) fn summarise(
         nemeses: nemeses(&evidence.events, &evidence.ops),
         longest_gap_ms: longest_gap_us(&evidence.ops) / 1000,
         duplicate_bytes,
-        folders: evidence.folders.len() as u64,
+        folders: evidence.directories.len() as u64,
         disturbances: Disturbance::ALL.map(copies_after).into(),
         pool: PoolReport::of(evidence),
         elections: evidence.elected.len() as u64,

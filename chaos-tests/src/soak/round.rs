@@ -122,8 +122,9 @@ pub async fn round_with(options: &RoundOptions, secure: bool) -> Result<RoundRep
     let source = bed.serve(models.path()).await?;
     source.limit_rate(Some(SOURCE_BYTES_PER_SECOND));
     let url = source.url.clone();
-    let (folder, seed) = (models.path().to_owned(), options.seed);
-    let library = tokio::task::spawn_blocking(move || Library::create(&folder, &url, MODELS, seed)).await??;
+    let (directory, seed) = (models.path().to_owned(), options.seed);
+    let library =
+        tokio::task::spawn_blocking(move || Library::create(&directory, &url, MODELS, seed)).await??;
     if options.snapshots
         && let Some(last) = bed.cluster.masters.last_mut()
     {
@@ -201,10 +202,10 @@ pub async fn round_with(options: &RoundOptions, secure: bool) -> Result<RoundRep
 }
 
 /// Starts another source that clients may read once they are started.
-async fn add_source(bed: &mut Testbed, folder: &Path) -> Result<Arc<HttpSource>> {
+async fn add_source(bed: &mut Testbed, directory: &Path) -> Result<Arc<HttpSource>> {
     let host = bed.network.host_mut("src")?;
-    let (folder, address) = (folder.to_owned(), format!("{}:0", host.address));
-    let listen = async move { HttpSource::listen(&folder, &address).await };
+    let (directory, address) = (directory.to_owned(), format!("{}:0", host.address));
+    let listen = async move { HttpSource::listen(&directory, &address).await };
     let source = host.runtime()?.spawn(listen).await??;
     for client in &mut bed.cluster.clients {
         client.args_mut().push(format!("--allow-source={}", source.url));

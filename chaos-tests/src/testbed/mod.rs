@@ -197,12 +197,12 @@ impl Testbed {
         let (mut masters, mut clients) = (Vec::new(), Vec::new());
         for i in 0..options.masters {
             let name = format!("master-{}", i + 1);
-            let folder = folder(&dir, &name, options.master_disk_bytes, &mut master_disks)?;
+            let directory = directory(&dir, &name, options.master_disk_bytes, &mut master_disks)?;
             masters.push(seat(
                 network.host(&master_host(i))?,
                 RPC_PORT,
                 MASTER_HTTP_PORT,
-                folder,
+                directory,
             ));
         }
         let roots = match options.client_memory_bytes {
@@ -211,12 +211,12 @@ impl Testbed {
         };
         for i in 0..options.clients {
             let name = format!("client-{i}");
-            let folder = folder(&roots, &name, options.client_disk_bytes, &mut client_disks)?;
+            let directory = directory(&roots, &name, options.client_disk_bytes, &mut client_disks)?;
             clients.push(seat(
                 network.host(&client_host(i))?,
                 DATA_PORT,
                 CLIENT_HTTP_PORT,
-                folder,
+                directory,
             ));
         }
         let source = format!("http://{}:{SOURCE_PORT}/", network.host("src")?.address);
@@ -310,15 +310,15 @@ impl Testbed {
         Balancer::start_for(self.run.dir(), self.network.host("lb")?, servers, check)
     }
 
-    /// Serves the files below `folder` from the host `src`; clients may read from it. Replaces an earlier one.
-    pub async fn serve(&mut self, folder: &Path) -> Result<&HttpSource> {
+    /// Serves the files below `directory` from the host `src`; clients may read from it. Replaces an earlier one.
+    pub async fn serve(&mut self, directory: &Path) -> Result<&HttpSource> {
         self.source = None;
         let host = self.network.host_mut("src")?;
         let address = format!("{}:{SOURCE_PORT}", host.address);
-        let folder = folder.to_owned();
+        let directory = directory.to_owned();
         let source = host
             .runtime()?
-            .spawn(async move { HttpSource::listen(&folder, &address).await })
+            .spawn(async move { HttpSource::listen(&directory, &address).await })
             .await??;
         Ok(self.source.insert(source))
     }
@@ -372,8 +372,8 @@ impl Testbed {
             self.network.shape(&name, self.link)?;
         }
         let used = self.cluster.ids.len() + self.cluster.retired.len();
-        let folder = self.dir().join(format!("master-data-{}", used + 1));
-        let seat = seat(self.network.host(&name)?, RPC_PORT, MASTER_HTTP_PORT, folder);
+        let directory = self.dir().join(format!("master-data-{}", used + 1));
+        let seat = seat(self.network.host(&name)?, RPC_PORT, MASTER_HTTP_PORT, directory);
         let index = self.cluster.add_master_at(seat)?;
         if self.clocks {
             self.set_clock(&name, 0)?;
@@ -438,18 +438,18 @@ impl Testbed {
         let target = binary_path("..")?;
         static KEPT: AtomicUsize = AtomicUsize::new(0);
         let name = format!("{}-{}", std::process::id(), KEPT.fetch_add(1, Ordering::Relaxed));
-        let folder = target.join("chaos-logs").join(name);
-        std::fs::create_dir_all(&folder)?;
+        let directory = target.join("chaos-logs").join(name);
+        std::fs::create_dir_all(&directory)?;
         for entry in std::fs::read_dir(self.dir())? {
             let path = entry?.path();
             let wanted = path
                 .extension()
                 .is_some_and(|e| e == "log" || e == "cfg" || e == "conf");
             if let (true, Some(name)) = (wanted, path.file_name()) {
-                std::fs::copy(&path, folder.join(name))?;
+                std::fs::copy(&path, directory.join(name))?;
             }
         }
-        Ok(folder.canonicalize()?)
+        Ok(directory.canonicalize()?)
     }
 }
 
@@ -457,7 +457,7 @@ impl Drop for Testbed {
     fn drop(&mut self) {
         if !self.finished {
             match self.keep_logs() {
-                Ok(folder) => eprintln!("testbed: logs are kept in {}", folder.display()),
+                Ok(directory) => eprintln!("testbed: logs are kept in {}", directory.display()),
                 Err(e) => eprintln!("testbed: the logs could not be kept: {e:#}"),
             }
         }
@@ -476,12 +476,12 @@ pub fn client_host(i: usize) -> String {
     format!("c{i}")
 }
 
-fn seat(host: &Host, port: u16, http_port: u16, folder: PathBuf) -> Seat {
+fn seat(host: &Host, port: u16, http_port: u16, directory: PathBuf) -> Seat {
     Seat {
         address: format!("{}:{port}", host.address),
         http: format!("{}:{http_port}", host.address),
         namespace: Some(host.namespace.clone()),
-        folder,
+        directory,
     }
 }
 
@@ -500,12 +500,12 @@ fn memory(dir: &Path, bytes: u64) -> Result<PathBuf> {
 
 /// The path of a process's data directory, on a new disk if `size` is given. It is a subdirectory of that disk, because
 /// the disk's root has `lost+found`.
-fn folder(dir: &Path, name: &str, size: Option<u64>, disks: &mut Vec<Disk>) -> Result<PathBuf> {
+fn directory(dir: &Path, name: &str, size: Option<u64>, disks: &mut Vec<Disk>) -> Result<PathBuf> {
     let Some(size) = size else {
         return Ok(dir.join(name));
     };
     let disk = Disk::create(dir, name, size)?;
-    let folder = disk.path().join("data");
+    let directory = disk.path().join("data");
     disks.push(disk);
-    Ok(folder)
+    Ok(directory)
 }

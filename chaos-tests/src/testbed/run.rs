@@ -106,7 +106,7 @@ impl Run {
     }
 
     /// Keeps the directory when the run is removed.
-    pub fn keep_folder(&mut self) {
+    pub fn keep_directory(&mut self) {
         self.keep = true;
     }
 }

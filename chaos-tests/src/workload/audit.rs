@@ -207,13 +207,13 @@ mod tests {
     async fn missing_directory_fails_audit_immediately_unless_its_disk_is_unavailable() {
         let dir = tempfile::tempdir().unwrap();
         let library = Arc::new(Library::create(dir.path(), "http://s", 1, 1).unwrap());
-        let folder = dir.path().join("root/test/m-0/r1/bin");
+        let directory = dir.path().join("root/test/m-0/r1/bin");
         let history = Arc::new(History::new(None).unwrap());
         let auditor = Auditor::new(library, history.clone());
         // A fault of another node's disk does not delay the audit.
         let disk = |node: &str| vec![Concern::Disk(node.into())];
         history.event("power-loss-client", Phase::Injected, disk("m"), "");
-        auditor.look(&staged(&folder, 1));
+        auditor.look(&staged(&directory, 1));
         auditor.settle().await.unwrap();
         let found = faults(&history);
         assert!(
@@ -222,9 +222,9 @@ mod tests {
         );
 
         history.event("power-loss-client", Phase::Injected, disk("n"), "");
-        auditor.look(&staged(&folder, 2));
-        std::fs::create_dir_all(folder.parent().unwrap()).unwrap();
-        std::fs::rename(dir.path().join("m-0"), &folder).unwrap();
+        auditor.look(&staged(&directory, 2));
+        std::fs::create_dir_all(directory.parent().unwrap()).unwrap();
+        std::fs::rename(dir.path().join("m-0"), &directory).unwrap();
         history.event("power-loss-client", Phase::Healed, disk("n"), "");
         auditor.settle().await.unwrap();
         let found = faults(&history);

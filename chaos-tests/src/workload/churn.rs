@@ -57,12 +57,12 @@ pub struct Churn {
 }
 
 impl Churn {
-    /// Writes a model into `folder`, which `source` serves to this worker only.
+    /// Writes a model into `directory`, which `source` serves to this worker only.
     pub async fn new(
         scene: &Scene,
         history: Arc<History>,
         source: Arc<HttpSource>,
-        folder: &Path,
+        directory: &Path,
         checksums: bool,
         seed: u64,
     ) -> Result<Self> {
@@ -71,7 +71,7 @@ impl Churn {
         } else {
             "churn-unchecked"
         };
-        let model = Model::create(&folder.join(id), id, &FILES)?;
+        let model = Model::create(&directory.join(id), id, &FILES)?;
         let base = format!("{}/{id}", source.url);
         let mut versions = vec![model.files()?];
         if !checksums {
@@ -136,9 +136,9 @@ impl Churn {
         let victims = self.rng.random_range(1..=self.copies.len());
         let (name, size) = FILES[self.rng.random_range(0..FILES.len())];
         let offset = self.rng.random_range(0..size);
-        for folder in &self.copies[..victims] {
+        for directory in &self.copies[..victims] {
             // Damaging the copy fails while a fault has taken the disk away, so skip this step.
-            if damage(disturbance, folder, name, offset).is_err() {
+            if damage(disturbance, directory, name, offset).is_err() {
                 return Ok(None);
             }
         }
@@ -319,10 +319,10 @@ async fn wait_until(condition: impl Fn() -> bool) -> bool {
     timeout(DOWNLOAD_TIMEOUT, wait).await.is_ok()
 }
 
-pub(super) fn damage(disturbance: Disturbance, folder: &Path, name: &str, offset: u64) -> io::Result<()> {
-    let path = folder.join(name);
+pub(super) fn damage(disturbance: Disturbance, directory: &Path, name: &str, offset: u64) -> io::Result<()> {
+    let path = directory.join(name);
     match disturbance {
-        Disturbance::FolderRemoved => return fs::remove_dir_all(folder),
+        Disturbance::FolderRemoved => return fs::remove_dir_all(directory),
         Disturbance::FileRemoved => return fs::remove_file(path),
         _ => {}
     }

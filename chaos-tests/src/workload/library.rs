@@ -28,8 +28,8 @@ pub struct Library {
 }
 
 impl Library {
-    /// Makes `count` models of random sizes below `folder`, which is what the source at `url` serves.
-    pub fn create(folder: &Path, url: &str, count: usize, seed: u64) -> Result<Self> {
+    /// Makes `count` models of random sizes below `directory`, which is what the source at `url` serves.
+    pub fn create(directory: &Path, url: &str, count: usize, seed: u64) -> Result<Self> {
         let mut rng = StdRng::seed_from_u64(seed);
         let models = (0..count).map(|i| {
             let id = format!("m-{i}");
@@ -40,7 +40,7 @@ impl Library {
                 .iter()
                 .map(|name| (name.as_str(), rng.random_range(1..=MAX_FILE_BYTES)))
                 .collect();
-            let mut model = Model::create(&folder.join(&id), &id, &files)?;
+            let mut model = Model::create(&directory.join(&id), &id, &files)?;
             model.chunk_size = 256 << 10;
             Template::of(&model, &format!("{url}/{id}"))
         });

@@ -34,14 +34,14 @@ pub struct StandstillWatch {
 }
 
 impl StandstillWatch {
-    /// Starts recording stalls in `history`. The disk thread writes to a file in `folder`.
-    pub fn start(history: &Arc<History>, folder: &Path) -> Result<Self> {
+    /// Starts recording stalls in `history`. The disk thread writes to a file in `directory`.
+    pub fn start(history: &Arc<History>, directory: &Path) -> Result<Self> {
         let mut watch = Self {
             stop: Arc::default(),
             threads: Vec::new(),
         };
         watch.watch(history, "clock", LOOK_EVERY, || ())?;
-        let path = folder.join("page");
+        let path = directory.join("page");
         let file = File::create(&path).with_context(|| format!("creating {}", path.display()))?;
         watch.watch(history, "disk", WRITE_EVERY, move || {
             // Ignore errors, because this thread watches only for delays, not for a full or broken disk.

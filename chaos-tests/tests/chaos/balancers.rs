@@ -296,14 +296,14 @@ async fn watch(http: reqwest::Client, url: String) -> Result<()> {
 /// The leader freezes, loses power, or stops gracefully, while every master has long polls on a job that then ends.
 async fn long_polls_leave_a_lost_master(kind: BalancerKind) -> Result<()> {
     let mut bed = Testbed::start_secure_behind(kind).await?;
-    let folder = bed.dir().join("models");
-    std::fs::create_dir(&folder)?;
+    let directory = bed.dir().join("models");
+    std::fs::create_dir(&directory)?;
     let (source, node) = (
-        bed.serve(&folder).await?.url.clone(),
+        bed.serve(&directory).await?.url.clone(),
         bed.cluster.nodes[0].clone(),
     );
     for fault in ["freeze", "power", "stop"] {
-        let model = Model::create(&folder.join(fault), fault, &[("w.bin", 4096)])?;
+        let model = Model::create(&directory.join(fault), fault, &[("w.bin", 4096)])?;
         bed.source()?.hold_at(0);
         let request = model.request(fault, &format!("{source}/{fault}"), &node, &[&node])?;
         bed.cluster.create(&request).await?;

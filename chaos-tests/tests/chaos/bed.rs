@@ -256,9 +256,13 @@ async fn distribution_completes_across_the_testbed_network() -> Result<()> {
         ..Default::default()
     })
     .await?;
-    let folder = tempfile::tempdir()?;
-    let model = Model::create(folder.path(), "net", &[("a.bin", 5 << 20), ("b/c.bin", 1 << 20)])?;
-    let url = bed.serve(folder.path()).await?.url.clone();
+    let directory = tempfile::tempdir()?;
+    let model = Model::create(
+        directory.path(),
+        "net",
+        &[("a.bin", 5 << 20), ("b/c.bin", 1 << 20)],
+    )?;
+    let url = bed.serve(directory.path()).await?.url.clone();
     let nodes: Vec<String> = bed.cluster.nodes.clone();
     let targets: Vec<&str> = nodes.iter().map(String::as_str).collect();
     let request = model.request("net-1", &url, &nodes[0], &targets)?;

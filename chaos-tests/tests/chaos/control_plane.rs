@@ -17,9 +17,9 @@ async fn example_control_plane_neither_loses_nor_duplicates_a_job() -> Result<()
         ..Default::default()
     })
     .await?;
-    let folder = bed.dir().join("models");
-    fs::create_dir(&folder)?;
-    let source = bed.serve(&folder).await?.url.clone();
+    let directory = bed.dir().join("models");
+    fs::create_dir(&directory)?;
+    let source = bed.serve(&directory).await?.url.clone();
     let mut args = vec![
         EXAMPLE.into(),
         bed.url().into(),
@@ -28,8 +28,8 @@ async fn example_control_plane_neither_loses_nor_duplicates_a_job() -> Result<()
     let nodes = Vec::from_iter(bed.cluster.nodes.iter().map(String::as_str));
     for id in (0..JOBS).map(|number| format!("m-{number}")) {
         let (model, file) = (
-            Model::create(&folder.join(&id), &id, &[("w.bin", 100)])?,
-            folder.join(format!("{id}.json")),
+            Model::create(&directory.join(&id), &id, &[("w.bin", 100)])?,
+            directory.join(format!("{id}.json")),
         );
         fs::write(
             &file,

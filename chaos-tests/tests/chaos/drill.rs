@@ -156,13 +156,13 @@ async fn is_incomplete_until_it_has_a_source_that_the_nodes_may_read() -> Result
         ..Default::default()
     };
     let mut bed = Testbed::start(options).await?;
-    let folder = bed.dir().join("models");
-    fs::create_dir(&folder)?;
+    let directory = bed.dir().join("models");
+    fs::create_dir(&directory)?;
     fs::write(
-        folder.join("w.bin"),
+        directory.join("w.bin"),
         Vec::from_iter((0..8 << 20).map(|_| rand::random::<u8>())),
     )?;
-    let source = format!("--source={}/w.bin", bed.serve(&folder).await?.url);
+    let source = format!("--source={}/w.bin", bed.serve(&directory).await?.url);
     for typo in ["--source=/not/allowed", "--to=nobody:1"] {
         let (code, _, error) = bed
             .cluster

@@ -149,7 +149,7 @@ async fn failover_and_transfers_outlast_slow_and_dead_name_servers() -> Result<(
         let leader = cluster.leader().await?;
         cluster.masters[leader].kill();
         let model = Model::create(&models.path().join(state), state, &[("w.bin", 1 << 20)])?;
-        let source = model.folder.display().to_string();
+        let source = model.directory.display().to_string();
         let others = [1, 2].map(|step| (leader + step) % 3);
         let (code, _, error) = cluster
             .ctl(&others, &["distribute", &source, "--all", "--watch"])

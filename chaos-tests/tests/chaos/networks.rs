@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use mooncake_testbed::{
     Model, Testbed, TestbedOptions,
-    model::final_folders,
+    model::final_directories,
     testbed::{Rule, client_host},
 };
 use mooncake_testing::eventually;
@@ -15,7 +15,7 @@ const BYTES: u64 = 8 << 20;
 struct Site {
     bed: Testbed,
     model: Model,
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
 }
 
 impl Site {
@@ -30,13 +30,13 @@ impl Site {
         crate::nemeses::calm(&mut options);
         options.master_args.push(format!("--node-grace-s={grace}"));
         let mut bed = Testbed::start(options).await?;
-        let folder = tempfile::tempdir()?;
-        let model = Model::create(folder.path(), "m", &[("weights.bin", BYTES)])?;
-        bed.serve(folder.path()).await?;
+        let directory = tempfile::tempdir()?;
+        let model = Model::create(directory.path(), "m", &[("weights.bin", BYTES)])?;
+        bed.serve(directory.path()).await?;
         Ok(Self {
             bed,
             model,
-            _folder: folder,
+            _directory: directory,
         })
     }
 
@@ -80,9 +80,9 @@ impl Site {
     }
 
     async fn create_pin(&self) -> Result<()> {
-        let (folder, url) = (self.model.folder.display(), &self.bed.source()?.url);
+        let (directory, url) = (self.model.directory.display(), &self.bed.source()?.url);
         self.ok(&format!(
-            "pin create chat {folder} --url-prefix={url} --model-id=m --all"
+            "pin create chat {directory} --url-prefix={url} --model-id=m --all"
         ))
         .await
         .map(drop)
@@ -144,7 +144,7 @@ async fn two_networks_download_once_each_despite_a_failover_and_can_repair() -> 
     assert_eq!(site.downloads()?, 2);
 
     for node in [1, 4] {
-        let file = final_folders(&site.bed.cluster.roots[node])
+        let file = final_directories(&site.bed.cluster.roots[node])
             .pop()
             .context("a copy")?
             .join("weights.bin");
@@ -178,8 +178,8 @@ async fn a_brief_outage_costs_no_download() -> Result<()> {
 async fn push_reports_an_unreachable_network_and_completes_once_there_is_a_route() -> Result<()> {
     let mut site = Site::start(3, "2s").await?;
     site.split(2)?;
-    let (folder, seed) = (site.model.folder.display(), &site.bed.cluster.nodes[0]);
-    site.ok(&format!("push {folder} --pin=chat --all --seed={seed}"))
+    let (directory, seed) = (site.model.directory.display(), &site.bed.cluster.nodes[0]);
+    site.ok(&format!("push {directory} --pin=chat --all --seed={seed}"))
         .await?;
     eventually("the reason names the push", async || {
         Ok(site

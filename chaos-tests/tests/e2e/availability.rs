@@ -196,8 +196,8 @@ async fn source_with_wrong_content_is_not_read_again_until_a_manual_retry() -> R
     let mut fleet = Fleet::start(&[""]).await?;
     let v1 = fleet.version("m@v1")?;
     let (file, other) = (
-        v1.folder.join("weights.bin"),
-        fleet.version("other@v1")?.folder.join("weights.bin"),
+        v1.directory.join("weights.bin"),
+        fleet.version("other@v1")?.directory.join("weights.bin"),
     );
     let right = fs::read(&file)?;
     fleet.ok("nodes cordon n0:1").await?;

@@ -51,10 +51,10 @@ impl Load {
     async fn start(kind: BalancerKind) -> Result<Self> {
         mooncake_runtime::process::raise_open_files();
         let mut bed = Testbed::start_secure_behind(kind).await?;
-        let folder = bed.dir().join("models");
-        let model = Model::create(&folder, "m", &[("w.bin", 4096)])?;
+        let directory = bed.dir().join("models");
+        let model = Model::create(&directory, "m", &[("w.bin", 4096)])?;
         let (source, node) = (
-            bed.serve(&folder).await?.url.clone(),
+            bed.serve(&directory).await?.url.clone(),
             bed.cluster.nodes[0].clone(),
         );
         bed.source()?.hold_at(0);

@@ -5,7 +5,7 @@ use anyhow::{Context, Result};
 use mooncake_testbed::{
     Cluster, ClusterOptions, HttpSource, Model,
     checks::downloads::most_covered,
-    model::{journaled_blocks, staging_folders},
+    model::{journaled_blocks, staging_directories},
 };
 use mooncake_testing::eventually;
 use serde_json::Value;
@@ -112,11 +112,11 @@ impl Bed {
 
     /// Compares the staging directory of client `node` with the model.
     pub(crate) fn assert_in_staging(&self, node: usize) -> Result<()> {
-        let folders = staging_folders(&self.cluster.roots[node]);
-        let [folder] = &folders[..] else {
-            anyhow::bail!("not one staging folder at client {node}, but {folders:?}")
+        let directories = staging_directories(&self.cluster.roots[node]);
+        let [directory] = &directories[..] else {
+            anyhow::bail!("not one staging folder at client {node}, but {directories:?}")
         };
-        self.model.assert_equal(folder.to_str().context("UTF-8")?)
+        self.model.assert_equal(directory.to_str().context("UTF-8")?)
     }
 
     /// Waits until the job has ended, and asserts that it has completed.

@@ -15,7 +15,7 @@ async fn prune_deletes_only_unlisted_pins_without_an_owner() -> Result<()> {
         let pin = |name| {
             format!(
                 "- {{name: {name}, source: {}, all: yes}}\n",
-                version.folder.display()
+                version.directory.display()
             )
         };
         fs::write(
@@ -26,8 +26,7 @@ async fn prune_deletes_only_unlisted_pins_without_an_owner() -> Result<()> {
         format!("apply -f {} {options}", file.display())
     };
     fleet.ok(&apply(&["a", "b"], "--prune --watch")).await?;
-    let owned =
-        serde_json::json!({"name": "c", "owner": "k8s", "source": version.folder, "settings": {"count": 1}});
+    let owned = serde_json::json!({"name": "c", "owner": "k8s", "source": version.directory, "settings": {"count": 1}});
     let url = format!("{}/api/v1/pins", fleet.cluster.endpoints[0]);
     fleet
         .cluster
@@ -54,12 +53,16 @@ async fn prune_deletes_only_unlisted_pins_without_an_owner() -> Result<()> {
     fleet.fails("pin get c", 0, "k8s").await?;
     fleet.fails("pin history a", 0, "created").await?;
 
-    let pin = |name, folder| {
-        format!("- {{name: {name}, source: {folder:?}, all: yes, model_id: n, revision: r}}\n")
+    let pin = |name, directory| {
+        format!("- {{name: {name}, source: {directory:?}, all: yes, model_id: n, revision: r}}\n")
     };
     fs::write(
         &file,
-        format!("pins:\n{}{}", pin("d", &version.folder), pin("e", &other.folder)),
+        format!(
+            "pins:\n{}{}",
+            pin("d", &version.directory),
+            pin("e", &other.directory)
+        ),
     )?;
     for option in ["--dry-run", ""] {
         let command = format!("apply -f {} {option}", file.display());

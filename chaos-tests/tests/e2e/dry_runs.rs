@@ -11,7 +11,7 @@ async fn a_dry_run_fails_exactly_where_the_real_command_does() -> Result<()> {
     let fleet = Fleet::start(&["--allow-source=push://", &pushes]).await?;
     fleet.stage("old@r1", &[0, 1]).await?;
     let version = fleet.version("m@r1")?;
-    let from_source = format!("file://{}", version.folder.display());
+    let from_source = format!("file://{}", version.directory.display());
     for command in [
         format!("distribute {version} --all"),
         format!("distribute {from_source} --all"),
@@ -66,7 +66,7 @@ async fn dry_run_of_a_pin_file_adds_up_the_space_of_its_pins() -> Result<()> {
     let file = fleet.cluster.dir().join("pins.json");
     for (second, code) in [(&a, 0), (&b, 1)] {
         let pins = [("x", &a), ("y", second)]
-            .map(|(name, it)| json!({"name": name, "source": it.folder, "all": true}));
+            .map(|(name, it)| json!({"name": name, "source": it.directory, "all": true}));
         fs::write(&file, json!({"pins": pins}).to_string())?;
         let (exit, out, error) = fleet
             .ctl(&format!("apply -f {} --dry-run", file.display()))
@@ -86,7 +86,7 @@ async fn dry_run_of_a_pin_file_checks_each_pool_that_gets_the_same_version() -> 
     fleet.stage("old@r1", &[1]).await?;
     let (new, file) = (fleet.version("new@r1")?, fleet.cluster.dir().join("pins.json"));
     let pins = [("x", "n0:1"), ("y", "n1:1")]
-        .map(|(name, to)| json!({"name": name, "source": new.folder, "to": to}));
+        .map(|(name, to)| json!({"name": name, "source": new.directory, "to": to}));
     fs::write(&file, json!({"pins": pins}).to_string())?;
     let command = format!("apply -f {} --dry-run", file.display());
     fleet.fails(&command, 1, "pin y does not fit").await

@@ -213,19 +213,19 @@ async fn a_store_that_cannot_evict_names_its_last_copies_and_doctor_reports_it()
 async fn retrying_the_job_of_a_pin_does_not_protect_its_version() -> Result<()> {
     let fleet = Fleet::start(&["--evict"]).await?;
     let v1 = fleet.version("m@v1")?;
-    let hidden = v1.folder.with_extension("hidden");
+    let hidden = v1.directory.with_extension("hidden");
     fleet.ok("nodes drain n0:1").await?;
     fleet
         .ok(&format!("pin create chat {v1} --all --keep=1 --max-attempts=1"))
         .await?;
-    std::fs::rename(&v1.folder, &hidden)?;
+    std::fs::rename(&v1.directory, &hidden)?;
     fleet.ok("nodes undrain n0:1").await?;
     let job = eventually("the pin's job has failed", async || {
         let jobs = fleet.json("jobs list --status=failed").await?;
         Ok(jobs["jobs"][0]["job_id"].as_str().map(String::from))
     })
     .await?;
-    std::fs::rename(&hidden, &v1.folder)?;
+    std::fs::rename(&hidden, &v1.directory)?;
     fleet.ok(&format!("jobs retry {job} --watch")).await?;
     fleet.pin("update", "m@v2", &[0]).await?;
     let (reason, holds) = fleet.explain("m@v1", 0).await?;
@@ -295,9 +295,9 @@ async fn an_update_needs_no_space_for_the_files_that_it_clones() -> Result<()> {
     fleet.join(0, "").await?;
     let model = mooncake_testbed::Model::create(&fleet.sources.join("m"), "m", &[("w.bin", 150 << 20)])?;
     for command in ["create chat --all", "update chat"] {
-        std::fs::write(model.folder.join("notes.txt"), command)?;
+        std::fs::write(model.directory.join("notes.txt"), command)?;
         fleet
-            .ok(&format!("pin {command} {} --watch", model.folder.display()))
+            .ok(&format!("pin {command} {} --watch", model.directory.display()))
             .await?;
         let link = fleet.link(0).display().to_string();
         mooncake_testing::eventually("the link has the version", async || {

@@ -2,7 +2,7 @@
 
 use crate::{JOB, bed::Bed};
 use anyhow::{Context, Result, ensure};
-use mooncake_testbed::{Behaviour, Cluster, ClusterOptions, Model, model::final_folders};
+use mooncake_testbed::{Behaviour, Cluster, ClusterOptions, Model, model::final_directories};
 use serde_json::{Value, json};
 use std::{path::PathBuf, process::Command};
 
@@ -24,7 +24,7 @@ fn assert_seed_failed(cluster: &Cluster, job: &Value, reason: &[&str]) {
     }
     for root in &cluster.roots {
         assert_eq!(
-            final_folders(root),
+            final_directories(root),
             Vec::<PathBuf>::new(),
             "no final folder anywhere"
         );
@@ -34,13 +34,13 @@ fn assert_seed_failed(cluster: &Cluster, job: &Value, reason: &[&str]) {
 #[tokio::test]
 async fn seed_failures_give_a_reason_and_leave_no_files() -> Result<()> {
     let mut bed = Bed::start("seedfail", &[("a.bin", 3 << 20), ("b.bin", 2 << 20)], None).await?;
-    let folder = bed.model.folder.display().to_string();
+    let directory = bed.model.directory.display().to_string();
 
     let mut wrong = bed.request("wrong-checksum", 0, &ALL)?;
     wrong["manifest"]["files"][1]["checksum"] = json!(format!("sha256:{}", "1".repeat(64)));
     seed_fails(&mut bed, &wrong, &["b.bin", "1111"]).await?;
 
-    let missing = bed.request_from(&format!("file://{folder}/nowhere"), "missing", 0, &ALL)?;
+    let missing = bed.request_from(&format!("file://{directory}/nowhere"), "missing", 0, &ALL)?;
     seed_fails(&mut bed, &missing, &["nowhere"]).await?;
 
     let outside = bed.request_from("/etc", "outside", 0, &ALL)?;
@@ -110,7 +110,7 @@ fn assert_no_space_on_the_third(bed: &Bed, job: &Value) -> Result<()> {
     assert_eq!(failed["state"], "failed", "{job:#}");
     let reason = failed["last_error"].as_str().context("reason")?;
     assert!(reason.contains("space"), "{job:#}");
-    assert!(final_folders(&bed.cluster.roots[2]).is_empty());
+    assert!(final_directories(&bed.cluster.roots[2]).is_empty());
     Ok(())
 }
 
@@ -274,7 +274,7 @@ async fn cancel_stops_the_download_that_nobody_wants_any_more() -> Result<()> {
     bed.wait_source_left().await?;
     bed.source.release();
     // The seed still runs new jobs. Once one has completed, check that the seed has not resumed the canceled download.
-    let other = Model::create(&bed.model.folder.join("other"), "other", &[("o.bin", 1 << 20)])?;
+    let other = Model::create(&bed.model.directory.join("other"), "other", &[("o.bin", 1 << 20)])?;
     let nodes = &bed.cluster.nodes;
     let base = format!("{}/other", bed.source.url);
     let body = other.request("other", &base, &nodes[0], &[&nodes[0], &nodes[1]])?;

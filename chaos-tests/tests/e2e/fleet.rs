@@ -30,7 +30,7 @@ const WEIGHTS: &str = "weights.bin";
 
 /// A model version at its source. It displays as the arguments that distribute or pin it.
 pub(crate) struct Version {
-    pub(crate) folder: PathBuf,
+    pub(crate) directory: PathBuf,
     id: String,
     revision: String,
     /// Each file's size and digest, which stay available after the source is removed.
@@ -44,28 +44,28 @@ impl Version {
         let model = Model::create(&sources.join(format!("{id}-{revision}")), id, files)?;
         Ok(Self {
             files: model.files()?,
-            folder: model.folder,
+            directory: model.directory,
             id: id.into(),
             revision: revision.into(),
         })
     }
 
     pub(crate) fn remove_source(&self) -> Result<()> {
-        Ok(fs::remove_dir_all(&self.folder)?)
+        Ok(fs::remove_dir_all(&self.directory)?)
     }
 
-    pub(crate) fn is_in(&self, folder: &Path) -> bool {
-        let found = Model::existing(folder, &self.id).files();
+    pub(crate) fn is_in(&self, directory: &Path) -> bool {
+        let found = Model::existing(directory, &self.id).files();
         found.is_ok_and(|files| files == self.files)
     }
 }
 
 impl fmt::Display for Version {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (folder, id, revision) = (self.folder.display(), &self.id, &self.revision);
+        let (directory, id, revision) = (self.directory.display(), &self.id, &self.revision);
         write!(
             f,
-            "{folder} --model-id={id} --revision={revision} --format=bin --provider=test"
+            "{directory} --model-id={id} --revision={revision} --format=bin --provider=test"
         )
     }
 }

@@ -86,7 +86,7 @@ async fn a_dry_run_counts_the_nodes_that_a_pin_would_get() -> Result<()> {
     fleet
         .ok("nodes label n2:1 mooncake.distribution/cordoned=true")
         .await?;
-    let source = format!("file://{}", fleet.version("m@r1")?.folder.display());
+    let source = format!("file://{}", fleet.version("m@r1")?.directory.display());
     for (count, nodes) in [(1, 1), (2, 2), (3, 2)] {
         let settings = json!({"selector": {}, "count": count});
         let request = json!({"name": "chat", "source": source, "settings": settings, "dry_run": true});

@@ -114,7 +114,7 @@ async fn ctl(cluster: &Cluster, line: &str) -> Result<String> {
 
 async fn stage(cluster: &mut Cluster, model: &Model) -> Result<()> {
     let node = cluster.nodes[0].clone();
-    let request = model.request("job", &model.folder.to_string_lossy(), &node, &[&node])?;
+    let request = model.request("job", &model.directory.to_string_lossy(), &node, &[&node])?;
     cluster.complete(&request, JOB).await.map(drop)
 }
 
@@ -275,7 +275,7 @@ async fn links_and_main_follow_the_pin_and_are_removed_with_the_model() -> Resul
     let source = |n: usize| {
         format!(
             "{} --model-id m --revision r{}",
-            models[n].folder.display(),
+            models[n].directory.display(),
             n + 1
         )
     };
@@ -283,7 +283,7 @@ async fn links_and_main_follow_the_pin_and_are_removed_with_the_model() -> Resul
     let (root, http) = (cluster.roots[0].clone(), cluster.http.clone());
     let (link, cache) = (root.join("pins/chat/current"), root.join(".hub-cache/models--m"));
     let expect_main = async |n: usize| {
-        let expected = fs::read(models[n].folder.join("w"))?;
+        let expected = fs::read(models[n].directory.join("w"))?;
         eventually("main has switched", async || {
             let served = http
                 .get(format!("{hub}/m/resolve/main/w"))
@@ -319,7 +319,7 @@ async fn links_and_main_follow_the_pin_and_are_removed_with_the_model() -> Resul
     )?;
     expect_main(0).await?;
 
-    let clash = serde_json::json!({"source": models[1].folder, "selector": {}, "job_id": "clash",
+    let clash = serde_json::json!({"source": models[1].directory, "selector": {}, "job_id": "clash",
         "model": {"provider": "pins", "model_id": "chat", "revision": "current"}});
     cluster.create(&clash).await?;
     assert!(

@@ -113,15 +113,15 @@ async fn both_ports_abort_the_response_for_a_corrupt_file_and_trigger_its_repair
     let (mut fleet, hub) = (Fleet::start(&["", ""]).await?, loopback());
     let version = Version::create(&fleet.sources, "m@r1", &[(WEIGHTS, 3 * MIB)])?;
     let (base, nodes) = (
-        format!("file://{}", version.folder.display()),
+        format!("file://{}", version.directory.display()),
         &fleet.cluster.nodes,
     );
     let request =
-        Model::existing(&version.folder, "m").request("job", &base, &nodes[0], &[&nodes[0], &nodes[1]])?;
+        Model::existing(&version.directory, "m").request("job", &base, &nodes[0], &[&nodes[0], &nodes[1]])?;
     fleet.cluster.complete(&request, JOB).await?;
     let (path, truth) = (
         fleet.copy(0, &version).join(WEIGHTS),
-        fs::read(version.folder.join(WEIGHTS))?,
+        fs::read(version.directory.join(WEIGHTS))?,
     );
     let object = format!(
         "{}/api/v1/object?model_id=m&revision=r1&format=bin&provider=test&key=m/r1/0/chunk-000",
@@ -302,9 +302,9 @@ async fn unchanged_files_are_cloned_and_rot_in_a_shared_extent_is_repaired_in_ev
     let before = free_bytes()?;
     // After the restart, the node rereads the original file before it trusts it for cloning.
     for revision in [2, 3] {
-        let folder = fleet.sources.join(format!("m-{revision}"));
-        fs::create_dir(&folder)?;
-        fs::hard_link(versions[0].folder.join(WEIGHTS), folder.join(WEIGHTS))?;
+        let directory = fleet.sources.join(format!("m-{revision}"));
+        fs::create_dir(&directory)?;
+        fs::hard_link(versions[0].directory.join(WEIGHTS), directory.join(WEIGHTS))?;
         let fetched = fetched_bytes(&fleet.cluster, 0).await? + fetched_bytes(&fleet.cluster, 1).await?;
         versions.push(distribute(&fleet, &format!("m@{revision}"), &[("config.json", 9)]).await?);
         assert!(
@@ -325,9 +325,9 @@ async fn unchanged_files_are_cloned_and_rot_in_a_shared_extent_is_repaired_in_ev
     assert!(!versions.iter().any(|version| fleet.has(0, version)));
     fleet.join(0, "").await?;
     // A clone of corrupt data is not published, and reveals that the original file is damaged.
-    let folder = fleet.sources.join("m-4");
-    fs::create_dir(&folder)?;
-    fs::hard_link(versions[0].folder.join(WEIGHTS), folder.join(WEIGHTS))?;
+    let directory = fleet.sources.join("m-4");
+    fs::create_dir(&directory)?;
+    fs::hard_link(versions[0].directory.join(WEIGHTS), directory.join(WEIGHTS))?;
     let newest = distribute(&fleet, "m@4", &[("config.json", 9)]).await?;
     assert!(fleet.has(0, &newest));
     for version in &versions {
@@ -345,15 +345,15 @@ async fn unchanged_blocks_of_a_changed_file_are_cloned_unless_they_have_rotted()
     let free_bytes =
         || anyhow::Ok(rustix::fs::statvfs(disk.path()).map(|stat| stat.f_bfree * stat.f_frsize)?);
     let edit = async |fleet: &Fleet, revision: u8| {
-        let (folder, mut bytes) = (
+        let (directory, mut bytes) = (
             fleet.sources.join(format!("m-{revision}")),
-            fs::read(first.folder.join(WEIGHTS))?,
+            fs::read(first.directory.join(WEIGHTS))?,
         );
         bytes[9 << 20] ^= revision;
         // The new file is also longer than the previous version's.
         bytes.resize(bytes.len() + usize::from(revision) * 300_000, revision);
-        fs::create_dir(&folder)?;
-        fs::write(folder.join(WEIGHTS), bytes)?;
+        fs::create_dir(&directory)?;
+        fs::write(directory.join(WEIGHTS), bytes)?;
         distribute(fleet, &format!("m@{revision}"), &[("config.json", 9)]).await
     };
     let before = free_bytes()?;
@@ -436,7 +436,7 @@ async fn the_hub_cache_shares_the_file_of_the_version_in_use() -> Result<()> {
     let old = fleet.pin("create --all", "m@1", &[0]).await?;
     let new = fleet.sources.join("m-2");
     fs::create_dir(&new)?;
-    fs::hard_link(old.folder.join(WEIGHTS), new.join(WEIGHTS))?;
+    fs::hard_link(old.directory.join(WEIGHTS), new.join(WEIGHTS))?;
     let new = Version::create(&fleet.sources, "m@2", &[("new.json", 9)])?;
     let cache = fleet.cluster.roots[0].join(".hub-cache/models--m");
     for (change, version) in [
@@ -485,7 +485,7 @@ async fn a_deletion_leaves_only_what_another_user_added() -> Result<()> {
     fs::write(quarantine.join("model.pyc"), "")?;
     chown(&quarantine, Some(65534), Some(65534))?;
     fleet.stop(0).await?;
-    let size_bytes = fs::metadata(version.folder.join(WEIGHTS))?.len();
+    let size_bytes = fs::metadata(version.directory.join(WEIGHTS))?.len();
     fleet
         .join(0, &format!("--evict --max-store-size={}", size_bytes * 3 / 2))
         .await?;

@@ -85,7 +85,7 @@ async fn bad_labels_change_nothing() -> Result<()> {
 async fn only_the_owner_of_a_pin_can_update_it() -> Result<()> {
     let mut fleet = Fleet::start(&[""]).await?;
     let version = fleet.version("m@r1")?;
-    let source = format!("file://{}", version.folder.display());
+    let source = format!("file://{}", version.directory.display());
     let request =
         |owner: &str| json!({"name": "chat", "source": source, "settings": {"selector": {}}, "owner": owner});
     assert_status(send(&fleet, "POST", "pins", request("gitops")).await?, 201);
@@ -142,7 +142,7 @@ async fn a_dry_run_says_what_a_removal_would_lose() -> Result<()> {
 async fn the_versions_of_a_pin_that_its_owner_deleted_can_be_evicted() -> Result<()> {
     for keep_last_copy in [false, true] {
         let mut fleet = Fleet::start(&[EVICTS]).await?;
-        let source = format!("file://{}", fleet.version("m@r1")?.folder.display());
+        let source = format!("file://{}", fleet.version("m@r1")?.directory.display());
         let request = json!({
             "name": "chat", "source": source, "settings": {"selector": {}}, "owner": "o", "keep_last_copy": keep_last_copy,
         });

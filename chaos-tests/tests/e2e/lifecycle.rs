@@ -70,17 +70,17 @@ impl Bed {
         self.completed(job).await
     }
 
-    fn folder_of(&self, model: &str, node: usize) -> PathBuf {
+    fn directory_of(&self, model: &str, node: usize) -> PathBuf {
         self.cluster.roots[node].join(format!("test/{model}/r1/bin"))
     }
 
-    fn folder(&self, node: usize) -> PathBuf {
-        self.folder_of(&self.model.id, node)
+    fn directory(&self, node: usize) -> PathBuf {
+        self.directory_of(&self.model.id, node)
     }
 
     fn assert_intact(&self, node: usize) -> Result<()> {
         self.model
-            .assert_equal(self.folder(node).to_str().context("UTF-8")?)
+            .assert_equal(self.directory(node).to_str().context("UTF-8")?)
     }
 
     fn name(&self) -> Value {
@@ -135,7 +135,7 @@ impl Bed {
     /// would notice the file's change time.
     async fn rot(&mut self, node: usize) -> Result<()> {
         self.stop_client(node).await?;
-        flip(&self.folder(node).join("weights.bin"), 3 * MIB)?;
+        flip(&self.directory(node).join("weights.bin"), 3 * MIB)?;
         self.start_client(node).await
     }
 

@@ -77,14 +77,14 @@ async fn every_command_takes_several_nodes_and_a_typo_changes_none() -> Result<(
     );
     assert_eq!(fleet.cluster.get("/api/v1/nodes/n2").await?["node_id"], "n2:1");
 
-    let folder = fleet.version("m@r1")?.folder.display().to_string();
+    let directory = fleet.version("m@r1")?.directory.display().to_string();
     for to in [
         &["--to", "n0\r\nn2:1\r\n"][..],
         &["--to=n0 n2"],
         &["--to", "n0:1", "n2:1"],
         &["--to", "n0, n2"],
     ] {
-        let args = [&["distribute"], to, &[&folder, "--dry-run", "--json"]].concat();
+        let args = [&["distribute"], to, &[&directory, "--dry-run", "--json"]].concat();
         let (_, out, error) = fleet.cluster.ctl(&[0], &args).await?;
         let preview: Value = serde_json::from_str(&out).unwrap_or_default();
         assert_eq!(preview["target_nodes"], json!(["n0:1", "n2:1"]), "{error}");

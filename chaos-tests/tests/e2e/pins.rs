@@ -31,7 +31,7 @@ impl Fleet {
     async fn ctl(&self, command: &str, code: i32, says: &str) -> Result<()> {
         let source = format!(
             "{} --url-prefix {} --model-id m",
-            self.0.model.folder.display(),
+            self.0.model.directory.display(),
             self.0.source.url
         );
         let command = command.replace("SOURCE", &source);
@@ -90,7 +90,7 @@ impl Fleet {
     }
 
     fn edit_source(&self) -> Result<()> {
-        flip(&self.0.model.folder.join("weights.bin"), 0)
+        flip(&self.0.model.directory.join("weights.bin"), 0)
     }
 
     async fn log_index(&mut self) -> Result<u64> {
@@ -222,7 +222,7 @@ async fn pin_with_a_count_replaces_a_node_that_stays_down() -> Result<()> {
     let mut fleet = Fleet::start(&[crate::fleet::SHORT_GRACE]).await?;
     let create = format!(
         "pin create p file://{} --revision v1 --count 2 --watch",
-        fleet.0.model.folder.display()
+        fleet.0.model.directory.display()
     );
     fleet.ctl(&create, 0, "2 of 2").await?;
     fleet.ctl(&create, 0, "unchanged").await?;
@@ -243,7 +243,7 @@ async fn pin_with_a_count_replaces_a_node_that_stays_down() -> Result<()> {
 #[tokio::test]
 async fn a_hundred_settled_pins_write_no_log_entries() -> Result<()> {
     let mut fleet = Fleet::start(&[]).await?;
-    let pin = |i| json!({"name": format!("p{i}"), "source": fleet.0.model.folder, "include": ["*.json"], "revision": format!("r{}", i % 10), "all": true});
+    let pin = |i| json!({"name": format!("p{i}"), "source": fleet.0.model.directory, "include": ["*.json"], "revision": format!("r{}", i % 10), "all": true});
     let file = fleet.0.cluster.dir().join("pins.json");
     fs::write(
         &file,
@@ -265,7 +265,7 @@ async fn a_hundred_settled_pins_write_no_log_entries() -> Result<()> {
 #[tokio::test]
 async fn invalid_files_and_requests_name_their_cause() -> Result<()> {
     let mut fleet = Fleet::start(&[]).await?;
-    let file = fleet.0.model.folder.join("pins.yaml");
+    let file = fleet.0.model.directory.join("pins.yaml");
     let good = "{name: p, source: ., exclude: ['*.yaml'], revision: 1.10, all: true}";
     for (second, says) in [
         (good, "listed twice"),
@@ -342,7 +342,7 @@ async fn repeating_an_update_retries_now_and_a_moved_store_shows_its_new_path() 
         .await?;
     let late = fleet.sources.join("late");
     std::fs::create_dir(&late)?;
-    std::fs::copy(version.folder.join("weights.bin"), late.join("weights.bin"))?;
+    std::fs::copy(version.directory.join("weights.bin"), late.join("weights.bin"))?;
     fleet.ok(&update).await?;
 
     fleet.stop(0).await?;

@@ -47,7 +47,7 @@ async fn min_ready_switches_without_a_full_node_which_keeps_its_link() -> Result
         .fails(&format!("pin update chat {v2} --min-ready=0%"), 2, "1% to 100%")
         .await?;
     let file = fleet.cluster.dir().join("pins.json");
-    let pin = json!({"name": "chat", "source": v2.folder, "all": true, "min_ready": "60%"});
+    let pin = json!({"name": "chat", "source": v2.directory, "all": true, "min_ready": "60%"});
     fs::write(&file, json!({"pins": [pin]}).to_string())?;
     let apply = format!("apply -f {}", file.display());
     fleet.ok(&format!("{apply} --watch")).await?;
@@ -159,7 +159,7 @@ async fn an_update_that_drops_the_model_id_warns() -> Result<()> {
         fleet
             .ok(&format!("pin create {name} {scheme}{v1} --all --watch"))
             .await?;
-        let update = format!("pin update {name} {scheme}{}", v2.folder.display());
+        let update = format!("pin update {name} {scheme}{}", v2.directory.display());
         fleet
             .fails(&update, 0, &format!("Repeat --model-id {name}"))
             .await?;

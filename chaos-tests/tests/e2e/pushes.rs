@@ -8,7 +8,7 @@ use crate::{
 use anyhow::Result;
 use mooncake_testbed::{
     Model,
-    model::{final_folders, journaled_blocks, staging_folders},
+    model::{final_directories, journaled_blocks, staging_directories},
     process::{Process, binary_path},
     weights::Weights,
 };
@@ -51,7 +51,7 @@ impl Fleet {
     /// Starts a push to all nodes, and waits until its seed has journaled a quarter of the model. Returns the process
     /// and the seed.
     async fn push_partly(&self, model: &Model) -> Result<(Process, usize)> {
-        let push = self.background("push", &["push", &model.folder.to_string_lossy(), "--all"])?;
+        let push = self.background("push", &["push", &model.directory.to_string_lossy(), "--all"])?;
         let seed = eventually("a node has a part", async || {
             let jobs = self.json("jobs list").await?;
             let seed = self
@@ -69,7 +69,7 @@ impl Fleet {
     fn holders(&self, dir: impl Into<PathBuf>) -> Vec<usize> {
         let (model, roots) = (Model::existing(&dir.into(), ""), &self.cluster.roots);
         let is_copy = |copy: &PathBuf| model.assert_equal(&copy.to_string_lossy()).is_ok();
-        Vec::from_iter((0..roots.len()).filter(|node| final_folders(&roots[*node]).iter().any(is_copy)))
+        Vec::from_iter((0..roots.len()).filter(|node| final_directories(&roots[*node]).iter().any(is_copy)))
     }
 }
 
@@ -125,7 +125,7 @@ async fn push_succeeds_if_the_node_lacks_the_delta_base_or_has_a_damaged_one() -
     let (v1, v2) = (fleet.checkpoint("v1", &first)?, fleet.checkpoint("v2", &second)?);
     assert!(share(&fleet.json(&format!("push {v2} --all --base-dir={v1}")).await?) > 0.6);
     flip(
-        &final_folders(&fleet.cluster.roots[0])[0].join("model.safetensors"),
+        &final_directories(&fleet.cluster.roots[0])[0].join("model.safetensors"),
         1 << 20,
     )?;
     let v3 = fleet.checkpoint("v3", &second.step(0.01, 1))?;
@@ -139,9 +139,9 @@ async fn successful_push_has_two_copies_and_a_lost_one_is_replaced() -> Result<(
     let mut fleet = Fleet::start(&[ACCEPTS, "", ""]).await?;
     let model = fleet.noise("m")?;
     let pushed = fleet
-        .json(&format!("push {} --to=n0:1", model.folder.display()))
+        .json(&format!("push {} --to=n0:1", model.directory.display()))
         .await?;
-    let holders = fleet.holders(&model.folder);
+    let holders = fleet.holders(&model.directory);
     assert_eq!((&pushed["copies"], holders.len(), holders[0]), (&2.into(), 2, 0));
     let (reason, _) = fleet
         .explain(pushed["model_ref"]["model_id"].as_str().unwrap(), 0)
@@ -149,7 +149,7 @@ async fn successful_push_has_two_copies_and_a_lost_one_is_replaced() -> Result<(
     assert!(reason.contains("requested by job push-"), "{reason}");
     fleet.destroy(holders[1]).await?;
     eventually("the third node has it", async || {
-        Ok((fleet.holders(&model.folder).len() == 2).then_some(()))
+        Ok((fleet.holders(&model.directory).len() == 2).then_some(()))
     })
     .await
 }
@@ -157,7 +157,7 @@ async fn successful_push_has_two_copies_and_a_lost_one_is_replaced() -> Result<(
 #[tokio::test]
 async fn push_fails_without_space_for_a_second_copy() -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS, crate::fleet::FITS_ONE]).await?;
-    let push = format!("push {} --to=n0:1", fleet.noise("m")?.folder.display());
+    let push = format!("push {} --to=n0:1", fleet.noise("m")?.directory.display());
     fleet.fails(&push, 1, "only one node has").await
 }
 
@@ -177,10 +177,10 @@ async fn a_push_resumes_after_it_is_killed() -> Result<()> {
     })
     .await?;
     let pushed = fleet
-        .json(&format!("push {} --all --watch", model.folder.display()))
+        .json(&format!("push {} --all --watch", model.directory.display()))
         .await?;
     assert!(share(&pushed) <= 0.76, "{pushed}");
-    assert_eq!(fleet.holders(&model.folder), [0, 1]);
+    assert_eq!(fleet.holders(&model.directory), [0, 1]);
     Ok(())
 }
 
@@ -194,7 +194,7 @@ async fn a_push_outlives_a_restart_of_its_seed_and_the_leaders_death() -> Result
     fleet.cluster.clients[seed].kill();
     fleet.join(seed, SLOW).await?;
     succeeds(push).await?;
-    assert_eq!(fleet.holders(&model.folder), [0, 1]);
+    assert_eq!(fleet.holders(&model.directory), [0, 1]);
     assert!(fetched_bytes(&fleet.cluster, seed).await? <= BYTES * 3 / 4);
     Ok(())
 }
@@ -206,7 +206,7 @@ async fn another_node_takes_over_from_a_seed_that_stays_dead() -> Result<()> {
     let (push, seed) = fleet.push_partly(&model).await?;
     fleet.cluster.clients[seed].kill();
     succeeds(push).await?;
-    assert_eq!(fleet.holders(&model.folder).len(), 2);
+    assert_eq!(fleet.holders(&model.directory).len(), 2);
     Ok(())
 }
 
@@ -222,7 +222,9 @@ async fn a_file_that_changes_fails_the_push_even_if_its_time_does_not() -> Resul
         )?;
         let (mut push, _) = fleet.push_partly(&model).await?;
         push.freeze()?;
-        let file = fs::File::options().write(true).open(model.folder.join("w.bin"))?;
+        let file = fs::File::options()
+            .write(true)
+            .open(model.directory.join("w.bin"))?;
         let modified = file.metadata()?.modified()?;
         std::os::unix::fs::FileExt::write_all_at(&file, b"changed", 6 * BYTES - 9)?;
         if keeps_time {
@@ -236,7 +238,7 @@ async fn a_file_that_changes_fails_the_push_even_if_its_time_does_not() -> Resul
             "{}",
             push.log()
         );
-        assert!(final_folders(&fleet.cluster.roots[0]).is_empty());
+        assert!(final_directories(&fleet.cluster.roots[0]).is_empty());
     }
     Ok(())
 }
@@ -251,7 +253,7 @@ async fn an_abandoned_push_frees_its_space_on_every_node() -> Result<()> {
             .cluster
             .roots
             .iter()
-            .all(|root| staging_folders(root).is_empty())
+            .all(|root| staging_directories(root).is_empty())
     };
     eventually("no node has a part", async || Ok(is_empty().then_some(()))).await
 }
@@ -275,7 +277,7 @@ async fn the_upload_trusts_a_node_at_any_address_but_no_other_member() -> Result
         .issue(&identity, "elsewhere.example")?;
     fleet.join(0, ACCEPTS).await?;
     fleet
-        .ok(&format!("push {} --all", fleet.noise("m")?.folder.display()))
+        .ok(&format!("push {} --all", fleet.noise("m")?.directory.display()))
         .await?;
 
     let listener = tokio::net::TcpListener::bind("127.0.0.2:0").await?;
@@ -294,7 +296,7 @@ async fn the_upload_trusts_a_node_at_any_address_but_no_other_member() -> Result
     fleet.join(0, &format!("{ACCEPTS} {url}")).await?;
     fleet
         .fails(
-            &format!("push {} --all", fleet.noise("next")?.folder.display()),
+            &format!("push {} --all", fleet.noise("next")?.directory.display()),
             2,
             "cannot trust",
         )
@@ -358,7 +360,7 @@ async fn repeated_pushes_succeed_in_stores_that_fit_only_four_versions() -> Resu
         fleet.ok(&format!("push {dir} --pin=chat --all --watch")).await?;
         assert_eq!(fleet.holders(dir), [0, 1]);
     }
-    assert!(final_folders(&fleet.cluster.roots[0]).len() <= 4);
+    assert!(final_directories(&fleet.cluster.roots[0]).len() <= 4);
     Ok(())
 }
 
@@ -405,7 +407,7 @@ async fn a_push_ends_if_a_later_one_replaces_it_before_its_second_copy() -> Resu
         "first",
         &[
             "push",
-            &large.folder.to_string_lossy(),
+            &large.directory.to_string_lossy(),
             "--pin=chat",
             "--to=n0:1",
             "--keep=1",
@@ -483,7 +485,7 @@ async fn push_sends_only_the_final_model_and_picks_a_reachable_node() -> Result<
     )?;
     fleet
         .fails(
-            &format!("push {} --pin=chat", adapter.folder.display()),
+            &format!("push {} --pin=chat", adapter.directory.display()),
             2,
             "only an adapter",
         )

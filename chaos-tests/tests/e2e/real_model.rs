@@ -42,9 +42,9 @@ async fn moved_bytes(cluster: &Cluster, source: &HttpSource) -> Result<u64> {
 
 #[tokio::test]
 async fn a_real_model_is_staged_repaired_loaded_and_deleted() -> Result<()> {
-    let (python, folder) = tokio::task::spawn_blocking(environment).await??;
-    let source = HttpSource::start(&folder).await?;
-    let base = folder.display().to_string();
+    let (python, directory) = tokio::task::spawn_blocking(environment).await??;
+    let source = HttpSource::start(&directory).await?;
+    let base = directory.display().to_string();
     // On a filesystem of its own, free space also shows files that are deleted but still open.
     let dir = tempfile::tempdir()?;
     let disk = Disk::create(dir.path(), "disk", 512 << 20)?;
@@ -59,7 +59,7 @@ async fn a_real_model_is_staged_repaired_loaded_and_deleted() -> Result<()> {
     let nodes = cluster.nodes.clone();
     let targets: Vec<&str> = nodes.iter().map(String::as_str).collect();
     for (id, base) in [("minilm-folder", base), ("minilm-http", source.url.clone())] {
-        let model = Model::existing(&folder, id);
+        let model = Model::existing(&directory, id);
         let files = model.files()?;
         ensure!(
             files.keys().any(|p| p.contains('/')),
@@ -108,7 +108,7 @@ async fn a_real_model_is_staged_repaired_loaded_and_deleted() -> Result<()> {
     }
     assert_eq!(
         (source.bytes_served(), source.bytes_served_again()),
-        (Model::existing(&folder, "x").total_bytes()?, 0)
+        (Model::existing(&directory, "x").total_bytes()?, 0)
     );
     Ok(())
 }

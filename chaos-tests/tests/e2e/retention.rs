@@ -191,9 +191,9 @@ async fn a_prune_fails_and_names_a_node_that_cannot_see_open_files() -> Result<(
 #[tokio::test]
 async fn subsets_of_a_directory_are_one_version() -> Result<()> {
     let fleet = Fleet::start(&["--allow-source=push://"]).await?;
-    let folder = fleet.sources.join("m");
-    fs::create_dir(&folder)?;
-    let path = folder.display();
+    let directory = fleet.sources.join("m");
+    fs::create_dir(&directory)?;
+    let path = directory.display();
     let commands = [
         format!("distribute {path}"),
         format!("distribute file://{path}"),
@@ -201,7 +201,7 @@ async fn subsets_of_a_directory_are_one_version() -> Result<()> {
     ];
     for (night, command) in commands.iter().enumerate() {
         for file in ["q4.bin", "q8.bin"] {
-            fs::write(folder.join(file), format!("{file} {night}"))?;
+            fs::write(directory.join(file), format!("{file} {night}"))?;
         }
         for file in ["q4.bin", "q8.bin"] {
             fleet

@@ -21,7 +21,7 @@ async fn a_half_uploaded_checkpoint_becomes_current_only_when_complete() -> Resu
         .await?;
     let half = Version::create(&fleet.sources, "m@v2", &SHARDS[..1])?;
     let file = fleet.cluster.dir().join("pins.json");
-    let pin = json!({"name": "chat", "source": format!("file://{}", half.folder.display()), "all": true});
+    let pin = json!({"name": "chat", "source": format!("file://{}", half.directory.display()), "all": true});
     fs::write(&file, json!({"pins": [pin]}).to_string())?;
     let apply = format!("apply -f {} --watch", file.display());
     fleet.fails(&apply, 2, SHARDS[1].0).await?;
@@ -51,7 +51,7 @@ async fn missing_shards_and_lfs_pointers_need_allow_incomplete() -> Result<()> {
         ] {
             let name = format!("m@{revision}-{origin}");
             let version = Version::create(&fleet.sources, &name, &[("a.safetensors", 4096)])?;
-            fs::write(version.folder.join(file), content)?;
+            fs::write(version.directory.join(file), content)?;
             for command in ["create other", "update chat"] {
                 let command = format!("pin {command} {scheme}{version} --all");
                 fleet.fails(&command, 2, "--allow-incomplete").await?;
@@ -113,8 +113,8 @@ async fn an_update_without_nodes_takes_effect_immediately() -> Result<()> {
 
     fleet.join(1, "--label=pool=gpu").await?;
     let root = fleet.cluster.roots[1].display();
-    let folder = fleet.ok(&format!("wait chat --root={root}")).await?;
-    assert!(v2.is_in(Path::new(folder.trim())), "{folder}");
+    let directory = fleet.ok(&format!("wait chat --root={root}")).await?;
+    assert!(v2.is_in(Path::new(directory.trim())), "{directory}");
     Ok(())
 }
 
@@ -126,10 +126,10 @@ async fn a_node_links_the_previous_version_while_the_current_one_is_unavailable(
     let v2 = fleet.version("m@v2")?;
     fleet.ok(&format!("pin update chat {v2}")).await?;
     let hidden = fleet.cluster.dir().join("hidden");
-    fs::rename(&v2.folder, &hidden)?;
+    fs::rename(&v2.directory, &hidden)?;
     fleet.join(1, "").await?;
     fleet.wait_links(&[1], &v1).await?;
-    fs::rename(&hidden, &v2.folder)?;
+    fs::rename(&hidden, &v2.directory)?;
     fleet.wait_links(&[1], &v2).await
 }
 

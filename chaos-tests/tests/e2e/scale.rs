@@ -39,9 +39,9 @@ async fn two_hundred_jobs_at_once_three_rounds() -> Result<()> {
         let mut bodies = Vec::new();
         for n in 0..200 {
             let id = format!("r{round}-m{n}");
-            let folder = dir.path().join(&id);
-            let model = Model::create(&folder, &id, &[("w.bin", 300_000), ("sub/config.json", 53)])?;
-            let base = folder.display().to_string();
+            let directory = dir.path().join(&id);
+            let model = Model::create(&directory, &id, &[("w.bin", 300_000), ("sub/config.json", 53)])?;
+            let base = directory.display().to_string();
             bodies.push(model.request(&id, &base, &nodes[n % 3], &[&nodes[0], &nodes[1], &nodes[2]])?);
         }
         let posted: Vec<_> = stream::iter(bodies.iter().enumerate())

@@ -125,23 +125,27 @@ impl Teams {
         self.ok(token, &format!("GET {path}"), &Value::Null).await
     }
 
-    fn folder(&self, name: &str) -> PathBuf {
+    fn directory(&self, name: &str) -> PathBuf {
         self.fleet.sources.join(name)
     }
 
     /// The request for the model `TEAM/NAME` in the directory of that name, which is created if it is missing. The job is
     /// called `TEAM-NAME`, and node 0 downloads it over HTTP.
     fn request(&self, id: &str, nodes: &[usize]) -> Result<Value> {
-        if !self.folder(id).exists() {
-            Model::create(&self.folder(id), id, &[("w.bin", 300_000)])?;
+        if !self.directory(id).exists() {
+            Model::create(&self.directory(id), id, &[("w.bin", 300_000)])?;
         }
         let (all, base) = (
             &self.fleet.cluster.nodes,
             format!("{}/{id}", self.fleet.source.url),
         );
         let targets = Vec::from_iter(nodes.iter().map(|node| all[*node].as_str()));
-        let mut body =
-            Model::existing(&self.folder(id), id).request(&id.replace('/', "-"), &base, &all[0], &targets)?;
+        let mut body = Model::existing(&self.directory(id), id).request(
+            &id.replace('/', "-"),
+            &base,
+            &all[0],
+            &targets,
+        )?;
         body["manifest"]["files"][0]["chunk_layout"]["object_prefix"] = id.replace('/', "-").into();
         body["policy"] = json!({"max_attempts": 1});
         Ok(body)

@@ -88,7 +88,9 @@ async fn seeds_that_the_source_rejects_are_replaced_by_one_that_it_accepts() -> 
         let model = fleet.version(&format!("m@{revision}"))?;
         let url = format!("{}/m-{revision}/weights.bin", fleet.source.url);
         let source = match listed {
-            true => model.to_string().replace(&*model.folder.to_string_lossy(), &url),
+            true => model
+                .to_string()
+                .replace(&*model.directory.to_string_lossy(), &url),
             false => fleet.over_http(&model),
         };
         fleet

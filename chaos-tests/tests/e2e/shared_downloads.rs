@@ -55,7 +55,7 @@ async fn start(name: &str) -> Result<(Bed, Mirror)> {
         ..ClusterOptions::calm()
     };
     let bed = Bed::start_with(name, &[("w.bin", 1 << 20)], None, options).await?;
-    let _ = content.set(std::fs::read(bed.model.folder.join("w.bin"))?);
+    let _ = content.set(std::fs::read(bed.model.directory.join("w.bin"))?);
     Ok((
         bed,
         Mirror {

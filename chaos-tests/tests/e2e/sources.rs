@@ -270,9 +270,9 @@ async fn a_directory_a_file_and_a_url_need_no_manifest() -> Result<()> {
         None,
     )
     .await?;
-    let (folder, cluster) = (bed.model.folder.clone(), &mut bed.cluster);
-    let (source, sub) = (folder.display().to_string(), folder.join("sub"));
-    let first = distribute(cluster, &request(&source), &folder).await?;
+    let (directory, cluster) = (bed.model.directory.clone(), &mut bed.cluster);
+    let (source, sub) = (directory.display().to_string(), directory.join("sub"));
+    let first = distribute(cluster, &request(&source), &directory).await?;
     distribute(cluster, &request(&format!("{source}/sub/w.gguf")), &sub).await?;
     let url = format!("{}/sub/", bed.source.url.trim_end_matches('/'));
     distribute(cluster, &request(&format!("{url}w.gguf")), &sub).await?;
@@ -280,19 +280,19 @@ async fn a_directory_a_file_and_a_url_need_no_manifest() -> Result<()> {
     let mut elsewhere = request(&format!("{source}/"));
     elsewhere["seed_node_id"] = json!(cluster.nodes[2]);
     assert_eq!(
-        distribute(cluster, &elsewhere, &folder).await?["model_ref"],
+        distribute(cluster, &elsewhere, &directory).await?["model_ref"],
         first["model_ref"]
     );
-    std::fs::write(folder.join("a b#%.json"), [b'x'; 53])?;
+    std::fs::write(directory.join("a b#%.json"), [b'x'; 53])?;
     assert_ne!(
-        distribute(cluster, &request(&source), &folder).await?["model_ref"],
+        distribute(cluster, &request(&source), &directory).await?["model_ref"],
         first["model_ref"]
     );
 
     refused(cluster, &url, "cannot be listed").await?;
     let outside = tempfile::tempdir()?;
     refused(cluster, &outside.path().display().to_string(), "--allow-source").await?;
-    std::os::unix::fs::symlink(outside.path(), folder.join("link"))?;
+    std::os::unix::fs::symlink(outside.path(), directory.join("link"))?;
     refused(cluster, &source, "--allow-source").await
 }
 

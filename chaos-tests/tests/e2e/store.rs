@@ -36,7 +36,7 @@ impl Nodes {
 
     /// Sends the model's files to both nodes under this name, and returns the job's final status.
     async fn distribute(&mut self, model: &str) -> Result<Value> {
-        self.0.model = Model::existing(&self.0.model.folder, model);
+        self.0.model = Model::existing(&self.0.model.directory, model);
         self.0.end_of(&self.0.request(model, 0, &[0, NODE])?).await
     }
 
@@ -48,7 +48,7 @@ impl Nodes {
 
     /// Pins the model as `p` on both nodes, and returns its directory on the node under test.
     async fn pin(&self) -> Result<PathBuf> {
-        let source = self.0.model.folder.display().to_string();
+        let source = self.0.model.directory.display().to_string();
         let args = ["pin", "create", "p", &source, "--all", "--watch"];
         let (code, out, err) = self.0.cluster.ctl(&[0, 1, 2], &args).await?;
         ensure!(code == 0, "{out}{err}");
@@ -126,7 +126,7 @@ async fn an_idle_node_checks_a_bounded_number_of_pinned_files_and_still_finds_da
     let names: Vec<_> = (0..1024).map(|n| format!("d{}/f{n}.bin", n / 256)).collect();
     let files: Vec<_> = names.iter().map(|name| (name.as_str(), 16)).collect();
     let nodes = Nodes::start(&files, None, &["--scrub-rate=0"]).await?;
-    let folder = nodes.pin().await?;
+    let directory = nodes.pin().await?;
 
     let start = Instant::now();
     let before = nodes.metric("checked_files_total").await?;
@@ -143,9 +143,9 @@ async fn an_idle_node_checks_a_bounded_number_of_pinned_files_and_still_finds_da
         start.elapsed()
     );
 
-    flip(&folder.join(&names[700]), 0)?;
+    flip(&directory.join(&names[700]), 0)?;
     nodes.wait_pinned().await?;
-    fs::rename(&folder, nodes.path("moved"))?;
+    fs::rename(&directory, nodes.path("moved"))?;
     nodes.wait_pinned().await
 }
 
@@ -155,11 +155,11 @@ async fn client_exits_when_its_store_is_replaced_and_then_restores_the_pinned_mo
     let root = dir.path().join("store");
     let files = [("weights.bin", 2 * MIB), ("sub/config.json", 100)];
     let mut nodes = Nodes::start(&files, Some(root.clone()), &[]).await?;
-    let folder = nodes.pin().await?;
+    let directory = nodes.pin().await?;
 
     // The directory is adopted: only the file that it lacks is fetched.
     fs::rename(root.join(".mooncake"), dir.path().join("records"))?;
-    fs::remove_dir_all(folder.join("sub"))?;
+    fs::remove_dir_all(directory.join("sub"))?;
     nodes.supervise().await?;
     nodes.wait_restored().await?;
     assert_eq!(nodes.metric("fetched_bytes_total").await?, 100);

@@ -216,7 +216,7 @@ async fn a_running_cluster_moves_to_tls_and_completes_a_job_after_every_restart(
             cluster.wait_ready().await?;
             // Write new content. Otherwise the nodes would copy it from the previous model.
             let id = format!("{mode}-{step}");
-            fs::write(bed.model.folder.join("weights"), id.repeat(300_001))?;
+            fs::write(bed.model.directory.join("weights"), id.repeat(300_001))?;
             bed.model.id = id.clone();
             let request = bed.request(&id, step % 2, &[0, 1])?;
             for master in 0..3 {

@@ -69,7 +69,7 @@ async fn resume_verify_and_delete(fleet: &mut Fleet) -> Result<()> {
     let sources = cluster.dir().join("source");
     let original = |id: &str| Model::existing(&sources.join(id), id);
     let model = original("partial");
-    let source = HttpSource::start(&model.folder).await?;
+    let source = HttpSource::start(&model.directory).await?;
     for client in &mut cluster.clients {
         client.start_with(&[format!("--allow-source={}", source.url)])?;
     }

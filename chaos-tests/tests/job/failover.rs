@@ -2,7 +2,7 @@
 
 use crate::bed::Bed;
 use anyhow::Result;
-use mooncake_testbed::{ClusterOptions, model::final_folders};
+use mooncake_testbed::{ClusterOptions, model::final_directories};
 use mooncake_testing::eventually;
 use serde_json::Value;
 
@@ -49,7 +49,7 @@ async fn transfer_finishes_while_all_masters_are_dead() -> Result<()> {
     for (node, root) in bed.cluster.roots.iter().enumerate() {
         bed.assert_in_staging(node)?;
         assert!(
-            final_folders(root).is_empty(),
+            final_directories(root).is_empty(),
             "nothing is published without a committed seal"
         );
     }

@@ -24,7 +24,7 @@ async fn start_with_stalled_mirror(name: &str) -> Result<(Bed, HttpSource, TempD
         ..ClusterOptions::calm()
     };
     let bed = Bed::start_with(name, &FILES, None, options).await?;
-    fs::copy(bed.model.folder.join("w.bin"), mirror.path().join("w.bin"))?;
+    fs::copy(bed.model.directory.join("w.bin"), mirror.path().join("w.bin"))?;
     stalled.hold_at(0);
     Ok((bed, stalled, mirror))
 }
@@ -83,9 +83,9 @@ async fn every_kind_of_digest_is_verified() -> Result<()> {
     for (number, checksum) in digests.into_iter().enumerate() {
         for content in ["abc", "abd", ""] {
             let id = format!("m{number}{content}");
-            fs::write(bed.model.folder.join("w.bin"), content)?;
-            bed.model = Model::existing(&bed.model.folder, &id);
-            let base = [bed.source.url.clone(), bed.model.folder.display().to_string()];
+            fs::write(bed.model.directory.join("w.bin"), content)?;
+            bed.model = Model::existing(&bed.model.directory, &id);
+            let base = [bed.source.url.clone(), bed.model.directory.display().to_string()];
             let mut request = bed.request_from(&base[number % 2], &id, 0, &[1])?;
             request["manifest"]["files"][0]["checksum"] = json!(checksum);
             let job = bed.end_of(&request).await?;
@@ -118,7 +118,7 @@ async fn digest_that_no_node_can_compute_is_not_called_verified() -> Result<()> 
         ("d", "kAFQmDzST7DWlj99KOF/cg==", false),
         ("e", "NSRBwg==", false),
     ] {
-        bed.model = Model::existing(&bed.model.folder, id);
+        bed.model = Model::existing(&bed.model.directory, id);
         // The second job finds one copy, and replicates another.
         for (job, targets) in [("first", &[0][..]), ("second", &[0, 1])] {
             let mut request = bed.request(&format!("{id}-{job}"), 0, targets)?;
@@ -140,7 +140,7 @@ async fn digest_that_no_node_can_compute_is_not_called_verified() -> Result<()> 
 async fn retry_keeps_only_the_warnings_about_its_request() -> Result<()> {
     let mut bed = Bed::start("verdict", &FILES, None).await?;
     let outside = tempfile::tempdir()?;
-    fs::copy(bed.model.folder.join("w.bin"), outside.path().join("w.bin"))?;
+    fs::copy(bed.model.directory.join("w.bin"), outside.path().join("w.bin"))?;
     let mut request = bed.request_from(&outside.path().to_string_lossy(), "first", 0, &[1])?;
     (request["chosen_by"], request["replica_policy"]) =
         (json!({"any_seed": true}), json!({"target_replica_count": 2}));
@@ -165,10 +165,10 @@ async fn retry_warns_again_that_its_seeds_cannot_share_a_file() -> Result<()> {
     (request["seeds"], request["manifest"]["files"][0]["checksum"]) = (json!(2), json!("dummy"));
     let first = bed.end_of(&request).await?;
     assert_eq!(first["status"], "failed");
-    fs::create_dir(bed.model.folder.join("later"))?;
+    fs::create_dir(bed.model.directory.join("later"))?;
     fs::copy(
-        bed.model.folder.join("w.bin"),
-        bed.model.folder.join("later/w.bin"),
+        bed.model.directory.join("w.bin"),
+        bed.model.directory.join("later/w.bin"),
     )?;
     let retried = bed.cluster.operate(&["jobs", "retry", "first"]).await?;
     assert!(

@@ -2,7 +2,7 @@
 
 use crate::bed::{BLOCK_BYTES, Bed, JOB};
 use anyhow::{Context, Result};
-use mooncake_testbed::{ClusterOptions, model::staging_folders};
+use mooncake_testbed::{ClusterOptions, model::staging_directories};
 use mooncake_testing::eventually;
 use std::{fs::File, os::unix::fs::FileExt, path::Path};
 
@@ -106,7 +106,7 @@ async fn lone_seed_returns_to_its_source_for_a_block_that_its_commit_finds_damag
     bed.wait_journaled(0, EARLY).await?;
     // The source holds back the second file, so a checksum marker can only belong to the first file.
     eventually("the first file's checksum is verified", async || {
-        let data = staging_folders(&bed.cluster.roots[0])
+        let data = staging_directories(&bed.cluster.roots[0])
             .pop()
             .context("no staging folder")?;
         let mut entries = data.join("..").read_dir()?.flatten();
@@ -121,8 +121,8 @@ async fn lone_seed_returns_to_its_source_for_a_block_that_its_commit_finds_damag
 
 /// Flips a bit in the model's first block.
 fn flip_first_data_bit(root: &Path) -> Result<()> {
-    let folders = staging_folders(root);
-    let file = folders.first().context("no staging folder")?.join("a.bin");
+    let directories = staging_directories(root);
+    let file = directories.first().context("no staging folder")?.join("a.bin");
     let file = File::options().read(true).write(true).open(file)?;
     let mut byte = [0];
     file.read_exact_at(&mut byte, 7)?;

@@ -73,7 +73,7 @@ async fn revision_is_reusable_after_checksum_failure() -> Result<()> {
     for (path, _) in FILES {
         let to = mirror.path().join(path);
         std::fs::create_dir_all(to.parent().context("below the mirror")?)?;
-        std::fs::copy(bed.model.folder.join(path), to)?;
+        std::fs::copy(bed.model.directory.join(path), to)?;
     }
     let good = bed.request("good", 0, &[0, 1])?;
     let moved = serde_json::to_string(&good)?.replace(&bed.source.url, &elsewhere.url);

@@ -8,12 +8,12 @@ use std::path::Path;
 
 /// The directory that the example names. The test substitutes its own, because another user or checkout may be running
 /// this test too.
-const FOLDER: &str = "/tmp/mooncake-dist-test";
+const DIRECTORY: &str = "/tmp/mooncake-dist-test";
 
 #[tokio::test]
 async fn the_rfc_example_completes() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let folder = directory.path().display().to_string();
+    let dir = directory.path().display().to_string();
     let source = directory.path().join("model.bin");
     let content: Vec<u8> = (0..1u32 << 18)
         .flat_map(|n| n.wrapping_mul(2_654_435_761).to_le_bytes())
@@ -21,13 +21,13 @@ async fn the_rfc_example_completes() -> Result<()> {
     std::fs::write(&source, &content)?;
     let mut cluster = Cluster::start(ClusterOptions {
         clients: 2,
-        allow_sources: vec![folder.clone()],
+        allow_sources: vec![dir.clone()],
         node_ids: vec!["127.0.0.1:25001".into(), "127.0.0.1:25002".into()],
         ..ClusterOptions::calm()
     })
     .await?;
     let body: Value = serde_json::from_str(
-        &include_str!("../../../proto/tests/data/rfc_example.json").replace(FOLDER, &folder),
+        &include_str!("../../../proto/tests/data/rfc_example.json").replace(DIRECTORY, &dir),
     )?;
     let done = cluster.complete(&body, JOB).await?;
 

@@ -87,8 +87,8 @@ async fn post(cluster: &Cluster, path: &str, body: impl ToString) -> Result<(u16
 
 #[tokio::test]
 async fn every_route_gives_respelled_requests_the_same_response() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let source = folder.path().display().to_string();
+    let directory = tempfile::tempdir()?;
+    let source = directory.path().display().to_string();
     let mut cluster = Cluster::prepare(&ClusterOptions {
         masters: 1,
         clients: 1,
@@ -98,11 +98,11 @@ async fn every_route_gives_respelled_requests_the_same_response() -> Result<()> 
     cluster.secure()?;
     cluster.start_all().await?;
     let node = cluster.nodes[0].clone();
-    let job = Model::create(folder.path(), "m", &FILES)?.request("job", &source, &node, &[&node])?;
+    let job = Model::create(directory.path(), "m", &FILES)?.request("job", &source, &node, &[&node])?;
     let (model, mut pushed, mut doomed) = (
         job["model"].clone(),
         job["manifest"].clone(),
-        Model::existing(folder.path(), "doomed").request("doomed", "/forbidden", &node, &[&node])?,
+        Model::existing(directory.path(), "doomed").request("doomed", "/forbidden", &node, &[&node])?,
     );
     (pushed["revision"], doomed["priority"]) = (json!("pushed"), json!(-1));
     (0..FILES.len()).for_each(|file| pushed["files"][file]["download_url"] = json!("push://"));

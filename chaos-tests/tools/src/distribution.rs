@@ -44,13 +44,13 @@ impl Setup {
     }
 }
 
-/// Creates the model in `folder`, which is served in every run.
-pub fn prepare(folder: &Path, setup: &Setup) -> Result<Prepared> {
+/// Creates the model in `directory`, which is served in every run.
+pub fn prepare(directory: &Path, setup: &Setup) -> Result<Prepared> {
     let count = setup.size_bytes.div_ceil(FILE_BYTES);
     let names: Vec<String> = (0..count).map(|i| format!("model-{i:05}.bin")).collect();
     let sizes = (0..count).map(|i| FILE_BYTES.min(setup.size_bytes - i * FILE_BYTES));
     let files: Vec<(&str, u64)> = names.iter().map(String::as_str).zip(sizes).collect();
-    let mut model = Model::create(folder, "distribution", &files)?;
+    let mut model = Model::create(directory, "distribution", &files)?;
     model.chunk_size = 4 << 20;
     Prepared::of(model)
 }
@@ -96,7 +96,7 @@ pub async fn distribute(
         ..Default::default()
     })
     .await?;
-    let source = bed.serve(&prepared.model.folder).await?.url.clone();
+    let source = bed.serve(&prepared.model.directory).await?.url.clone();
     let body = prepared.request(JOB, &source, &bed.cluster.nodes[0], &bed.cluster.nodes)?;
     let before = bed.cluster.term().await?;
     let mut killer = Killer::new(kill_every);

@@ -175,8 +175,8 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new(folder: &tempfile::TempDir) -> Self {
-        let store = Store::open(StoreConfig::new(folder.path().join("models"))).unwrap();
+    fn new(directory: &tempfile::TempDir) -> Self {
+        let store = Store::open(StoreConfig::new(directory.path().join("models"))).unwrap();
         let transfer = Arc::new(FakeTransfer::default());
         let executor = Executor::start(
             store.clone(),
@@ -280,8 +280,8 @@ fn replicate(manifest: &Manifest, seal: Option<Seal>) -> Payload {
 
 #[tokio::test]
 async fn download_is_staged_only_after_the_seal() {
-    let folder = tempfile::tempdir().unwrap();
-    let fixture = Fixture::new(&folder);
+    let directory = tempfile::tempdir().unwrap();
+    let fixture = Fixture::new(&directory);
     let m = plain("a");
     fixture.submit(&m, 1, download(&m));
     fixture.started(1, &m).await;
@@ -318,8 +318,8 @@ async fn download_is_staged_only_after_the_seal() {
 
 #[tokio::test]
 async fn repeated_assignment_updates_peers_and_seal_without_a_restart() {
-    let folder = tempfile::tempdir().unwrap();
-    let fixture = Fixture::new(&folder);
+    let directory = tempfile::tempdir().unwrap();
+    let fixture = Fixture::new(&directory);
     let m = plain("a");
     fixture.submit(&m, 1, replicate(&m, None));
     fixture.started(1, &m).await;
@@ -347,8 +347,8 @@ async fn repeated_assignment_updates_peers_and_seal_without_a_restart() {
 
 #[tokio::test]
 async fn a_later_attempt_starts_after_the_earlier_one_stopped_and_reuses_its_blocks() {
-    let folder = tempfile::tempdir().unwrap();
-    let fixture = Fixture::new(&folder);
+    let directory = tempfile::tempdir().unwrap();
+    let fixture = Fixture::new(&directory);
     let m = plain("a");
     fixture.submit(&m, 1, download(&m));
     fixture.started(1, &m).await;
@@ -363,9 +363,9 @@ async fn a_later_attempt_starts_after_the_earlier_one_stopped_and_reuses_its_blo
 
 #[tokio::test]
 async fn stale_assignment_is_refused_across_restarts() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let m = plain("a");
-    let fixture = Fixture::new(&folder);
+    let fixture = Fixture::new(&directory);
     fixture.submit(&m, 3, download(&m));
     fixture.started(1, &m).await;
     fixture.submit(&m, 2, replicate(&m, None));
@@ -385,7 +385,7 @@ async fn stale_assignment_is_refused_across_restarts() {
     } = fixture;
     drop((executor, store, transfer));
 
-    let fixture = Fixture::new(&folder);
+    let fixture = Fixture::new(&directory);
     fixture.submit(&m, 2, replicate(&m, None));
     assert_eq!(
         fixture
@@ -405,8 +405,8 @@ async fn stale_assignment_is_refused_across_restarts() {
 
 #[tokio::test]
 async fn revoke_keeps_blocks_and_delete_removes_them() {
-    let folder = tempfile::tempdir().unwrap();
-    let fixture = Fixture::new(&folder);
+    let directory = tempfile::tempdir().unwrap();
+    let fixture = Fixture::new(&directory);
     let m = plain("a");
     fixture.submit(&m, 1, download(&m));
     fixture.started(1, &m).await;
@@ -431,8 +431,8 @@ async fn revoke_keeps_blocks_and_delete_removes_them() {
 
 #[tokio::test]
 async fn copy_that_never_matches_the_seal_fails_after_three_repairs() {
-    let folder = tempfile::tempdir().unwrap();
-    let fixture = Fixture::new(&folder);
+    let directory = tempfile::tempdir().unwrap();
+    let fixture = Fixture::new(&directory);
     let m = plain("a");
     fixture.transfer.corrupt_runs.store(1, Ordering::SeqCst);
     fixture.transfer.gate.send_replace(true);
@@ -455,8 +455,8 @@ async fn copy_that_never_matches_the_seal_fails_after_three_repairs() {
 
 #[tokio::test]
 async fn download_fails_if_the_committed_seal_differs() {
-    let folder = tempfile::tempdir().unwrap();
-    let fixture = Fixture::new(&folder);
+    let directory = tempfile::tempdir().unwrap();
+    let fixture = Fixture::new(&directory);
     let m = plain("a");
     fixture.transfer.gate.send_replace(true);
     fixture.submit(&m, 1, download(&m));
@@ -475,8 +475,8 @@ async fn download_fails_if_the_committed_seal_differs() {
 
 #[tokio::test]
 async fn invalid_assignments_fail_with_their_error_code() {
-    let folder = tempfile::tempdir().unwrap();
-    let fixture = Fixture::new(&folder);
+    let directory = tempfile::tempdir().unwrap();
+    let fixture = Fixture::new(&directory);
     let (m, strict, odd) = (plain("a"), plain("strict"), plain("odd"));
     let unreadable = Payload::Replicate(ReplicateOrder {
         layout: Layout {
@@ -534,8 +534,8 @@ async fn invalid_assignments_fail_with_their_error_code() {
 
 #[tokio::test]
 async fn shutdown_stops_tasks_without_failing_them_and_ignores_new_assignments() {
-    let folder = tempfile::tempdir().unwrap();
-    let fixture = Fixture::new(&folder);
+    let directory = tempfile::tempdir().unwrap();
+    let fixture = Fixture::new(&directory);
     let m = plain("a");
     fixture.submit(&m, 1, download(&m));
     fixture.started(1, &m).await;
@@ -552,8 +552,8 @@ async fn shutdown_stops_tasks_without_failing_them_and_ignores_new_assignments()
 /// Dropping an idle worker does not lose its outcome or revocation.
 #[tokio::test]
 async fn repeated_assignment_restarts_nothing_after_its_worker_was_dropped() {
-    let folder = tempfile::tempdir().unwrap();
-    let fixture = Fixture::new(&folder);
+    let directory = tempfile::tempdir().unwrap();
+    let fixture = Fixture::new(&directory);
     let (ended, revoked) = (plain("ended"), plain("revoked"));
     fixture.submit(&revoked, 1, replicate(&revoked, None));
     fixture.started(1, &revoked).await;
@@ -588,8 +588,8 @@ async fn repeated_assignment_restarts_nothing_after_its_worker_was_dropped() {
 /// Rehashing the blocks that were stored before a restart may take hours.
 #[tokio::test]
 async fn long_rehash_blocks_no_other_task_and_can_be_revoked() {
-    let folder = tempfile::tempdir().unwrap();
-    let fixture = Fixture::new(&folder);
+    let directory = tempfile::tempdir().unwrap();
+    let fixture = Fixture::new(&directory);
     fixture.transfer.gate.send_replace(true);
     let (m, small) = (plain("a"), plain("small"));
     let first = fixture
@@ -656,8 +656,8 @@ async fn long_rehash_blocks_no_other_task_and_can_be_revoked() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stages_many_models_concurrently() {
-    let folder = tempfile::tempdir().unwrap();
-    let fixture = Fixture::new(&folder);
+    let directory = tempfile::tempdir().unwrap();
+    let fixture = Fixture::new(&directory);
     fixture.transfer.gate.send_replace(true);
     let models: Vec<_> = (0..60).map(|n| plain(&n.to_string())).collect();
     for m in &models {

@@ -19,7 +19,7 @@ pub struct Prefixes {
 
 #[derive(Clone, Debug)]
 enum Entry {
-    Folder(PathBuf),
+    Directory(PathBuf),
     Prefix(Prefix),
 }
 
@@ -59,13 +59,19 @@ impl Prefixes {
     /// directory may itself be behind a link, so this can touch the disk. It tries the directories in `written` first, so
     /// that an allowed share that hangs does not block sources elsewhere.
     pub(crate) fn allows_resolved(&self, written: &Path, resolved: &Path) -> bool {
-        let leads_there =
-            |folder: &PathBuf| folder.canonicalize().is_ok_and(|real| resolved.starts_with(real));
+        let leads_there = |directory: &PathBuf| {
+            directory
+                .canonicalize()
+                .is_ok_and(|real| resolved.starts_with(real))
+        };
         // A directory that is a prefix of a resolved path contains no links, so the first test needs no disk access.
-        self.folders().any(|f| resolved.starts_with(f))
-            || self.folders().filter(|f| written.starts_with(f)).any(leads_there)
+        self.directories().any(|f| resolved.starts_with(f))
             || self
-                .folders()
+                .directories()
+                .filter(|f| written.starts_with(f))
+                .any(leads_there)
+            || self
+                .directories()
                 .filter(|f| !written.starts_with(f))
                 .any(leads_there)
     }
@@ -74,12 +80,12 @@ impl Prefixes {
     /// does not exist.
     pub(crate) fn allows_as_written(&self, path: &Path) -> bool {
         let plain = !path.components().any(|c| matches!(c, Component::ParentDir));
-        plain && self.folders().any(|folder| path.starts_with(folder))
+        plain && self.directories().any(|directory| path.starts_with(directory))
     }
 
-    fn folders(&self) -> impl Iterator<Item = &PathBuf> {
+    fn directories(&self) -> impl Iterator<Item = &PathBuf> {
         self.entries.iter().filter_map(|entry| match entry {
-            Entry::Folder(folder) => Some(folder),
+            Entry::Directory(directory) => Some(directory),
             Entry::Prefix(_) => None,
         })
     }
@@ -92,11 +98,11 @@ impl Entry {
             return Err(wrong("is empty; use / to allow every local file"));
         }
         if !text.contains("://") {
-            let folder = std::path::absolute(text).map_err(|e| wrong(&e.to_string()))?;
-            if folder.components().any(|c| matches!(c, Component::ParentDir)) {
+            let directory = std::path::absolute(text).map_err(|e| wrong(&e.to_string()))?;
+            if directory.components().any(|c| matches!(c, Component::ParentDir)) {
                 return Err(wrong("holds '..': write the folder itself"));
             }
-            return Ok(Self::Folder(folder));
+            return Ok(Self::Directory(directory));
         }
         let url = Url::parse(text).map_err(|e| wrong(&e.to_string()))?;
         if url.query().is_some() || url.fragment().is_some() {
@@ -104,8 +110,8 @@ impl Entry {
         }
         let form = match Scheme::of(url.as_str()) {
             Some(Scheme::File) => {
-                let folder = url.to_file_path().map(Self::Folder);
-                return folder.map_err(|()| wrong("a file:// URL names no host"));
+                let directory = url.to_file_path().map(Self::Directory);
+                return directory.map_err(|()| wrong("a file:// URL names no host"));
             }
             Some(Scheme::Web) => "use http(s)://HOST/PREFIX/, without a user name or password",
             Some(_) if text.contains('*') => {
@@ -138,7 +144,7 @@ impl Entry {
 impl fmt::Display for Entry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Folder(folder) => write!(f, "{}", folder.display()),
+            Self::Directory(directory) => write!(f, "{}", directory.display()),
             Self::Prefix(prefix) => prefix.fmt(f),
         }
     }

@@ -39,7 +39,7 @@ pub(super) async fn load(context: &Arc<Context>, copy: &Arc<LocalCopy>) -> Resul
     let (shared, copy) = (context.clone(), copy.clone());
     context
         .on_disk(move || {
-            let path = copy.staging_folder().join(FILE_NAME);
+            let path = copy.staging_directory().join(FILE_NAME);
             let records = match durable::read(&path, KIND) {
                 Ok(None) => return Ok(()),
                 Ok(Some(bytes)) => postcard::from_bytes(&bytes).ok(),
@@ -124,7 +124,7 @@ pub(super) async fn bind(
 fn save(copy: &LocalCopy, records: &Records) -> Result<(), TaskFailure> {
     let bytes = postcard::to_stdvec(records).expect("integers and digests serialize");
     copy.check_open()
-        .and_then(|()| durable::write(&copy.staging_folder().join(FILE_NAME), KIND, &bytes))
+        .and_then(|()| durable::write(&copy.staging_directory().join(FILE_NAME), KIND, &bytes))
         .map_err(|e| disk_failure(e.code(), &e))
 }
 

@@ -168,7 +168,7 @@ impl Buffers {
     pub(super) fn new(sink: &Sink, shared: &Arc<Shared>) -> Arc<Self> {
         Arc::new(Self {
             block_size: sink.blocks().block_size() as usize,
-            quota: shared.quota(sink.copy().map(|copy| copy.staging_folder().to_owned())),
+            quota: shared.quota(sink.copy().map(|copy| copy.staging_directory().to_owned())),
             shared: shared.clone(),
         })
     }

@@ -8,7 +8,7 @@ use super::{
     LocalCopy, StoreError,
     check::Pace,
     descriptors::Access,
-    records::FolderIdentity,
+    records::DirectoryIdentity,
     recover::{self, Fault},
     tree,
     version::Stamp,
@@ -26,7 +26,7 @@ use std::{
 /// The contents of a directory that was found at a model's final path.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Survey {
-    folder: FolderIdentity,
+    directory: DirectoryIdentity,
     /// The metadata of each of the manifest's files, or `None` if the file is missing.
     stamps: Vec<Option<Stamp>>,
 }
@@ -66,8 +66,8 @@ pub(super) fn survey(path: &Path, manifest: &Manifest) -> Result<Option<(File, S
     {
         return Err(in_the_way(path));
     }
-    let folder = FolderIdentity::of(&dir.metadata().map_err(fault)?);
-    Ok(Some((dir, Survey { folder, stamps })))
+    let directory = DirectoryIdentity::of(&dir.metadata().map_err(fault)?);
+    Ok(Some((dir, Survey { directory, stamps })))
 }
 
 impl LocalCopy {

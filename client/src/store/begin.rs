@@ -234,7 +234,7 @@ impl Store {
             if error::io_code(&e) == "disk_full" && e.kind() != std::io::ErrorKind::FileTooLarge {
                 return self.disk_full(copy, needed_bytes, self.free_bytes().unwrap_or(0));
             }
-            io_error(what, copy.folder().join(path))(e)
+            io_error(what, copy.directory().join(path))(e)
         })?;
         crash::step("begin::after_tree");
         self.inner
@@ -321,8 +321,8 @@ pub(super) fn check_layout(manifest: &Manifest, block_size: u32) -> Result<(), S
             return Err(format!("the path {:?} is there twice", file.path));
         }
     }
-    let folders = tree::folders(manifest);
-    if let Some(both) = folders.iter().find(|f| paths.contains(*f)) {
+    let directories = tree::directories(manifest);
+    if let Some(both) = directories.iter().find(|f| paths.contains(*f)) {
         return Err(format!("{both:?} is a file and a folder"));
     }
     let mut blocks = 0u64;

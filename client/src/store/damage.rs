@@ -14,7 +14,7 @@ use super::{
     local_copy::LocalCopy,
     locks::FinalDirectory,
     phase::{Finding, Phase, Published, RecordUpdate},
-    records::{FolderIdentity, StagedFile, StagedRecord},
+    records::{DirectoryIdentity, StagedFile, StagedRecord},
     recover,
     state::Place,
     version::{Stamp, Version},
@@ -97,7 +97,7 @@ impl LocalCopy {
         let is_newer = |stamp: &Stamp| {
             stored
                 .as_ref()
-                .is_some_and(|meta| stamp.identity.is_younger_than(FolderIdentity::of(meta)))
+                .is_some_and(|meta| stamp.identity.is_younger_than(DirectoryIdentity::of(meta)))
         };
         let is_usable = reread_at.is_some();
         self.locks.state().phase =
@@ -350,12 +350,12 @@ impl LocalCopy {
             manifest: self.encode_manifest()?,
             digests,
             files: files.collect(),
-            folder: FolderIdentity::of(
+            directory: DirectoryIdentity::of(
                 &self
                     .dir
                     .handle()
                     .metadata()
-                    .map_err(recover::unexamined(&self.folder()))?,
+                    .map_err(recover::unexamined(&self.directory()))?,
             ),
         };
         let path = self.layout.published_record_path();

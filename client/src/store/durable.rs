@@ -51,8 +51,8 @@ fn frame(kind: Kind, payload: &[u8]) -> Vec<u8> {
 
 /// Atomically replaces the file at `path`. The new content is durable when this returns.
 pub(crate) fn write(path: &Path, kind: Kind, payload: &[u8]) -> Result<(), StoreError> {
-    let folder = path.parent().expect("own files are in a folder");
-    let partial = folder.join({
+    let directory = path.parent().expect("own files are in a folder");
+    let partial = directory.join({
         let mut name = path.file_name().expect("own files have a name").to_owned();
         name.push(".partial");
         name
@@ -67,7 +67,7 @@ pub(crate) fn write(path: &Path, kind: Kind, payload: &[u8]) -> Result<(), Store
     step(kind.points[3]);
     fs::rename(&partial, path).map_err(io_error("rename into place", path))?;
     step(kind.points[4]);
-    sync_dir(folder)?;
+    sync_dir(directory)?;
     step(kind.points[5]);
     Ok(())
 }

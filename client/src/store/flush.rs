@@ -110,7 +110,9 @@ impl LocalCopy {
             .collect();
         step("flush::before_sync_data");
         if broken("flush::fail_sync") {
-            return Err(io_error("sync", self.folder())(io::Error::from_raw_os_error(5)));
+            return Err(io_error("sync", self.directory())(io::Error::from_raw_os_error(
+                5,
+            )));
         }
         if !broken("flush::skip_sync") {
             let state = self.locks.state();

@@ -168,7 +168,7 @@ impl LocalCopy {
     }
 
     /// The staging directory, which may no longer exist. Unique per model within a store.
-    pub(crate) fn staging_folder(&self) -> &Path {
+    pub(crate) fn staging_directory(&self) -> &Path {
         self.layout.staging_path()
     }
 

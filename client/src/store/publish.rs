@@ -69,8 +69,8 @@ impl LocalCopy {
             || step("publish::before_sync_tree_dir"),
             || step("publish::after_sync_tree_dir"),
         );
-        tree::sync_folders(self.dir.handle(), self.manifest(), before, after)
-            .map_err(|(what, path, e)| io_error(what, self.folder().join(path))(e))?;
+        tree::sync_directories(self.dir.handle(), self.manifest(), before, after)
+            .map_err(|(what, path, e)| io_error(what, self.directory().join(path))(e))?;
         if is_repair {
             versions
                 .iter()

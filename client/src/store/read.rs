@@ -71,7 +71,7 @@ impl LocalCopy {
     }
 
     /// The current path of the data directory.
-    pub(crate) fn folder(&self) -> PathBuf {
+    pub(crate) fn directory(&self) -> PathBuf {
         match self.is_published() {
             true => self.final_path().to_owned(),
             false => self.layout.data_path(),
@@ -81,7 +81,7 @@ impl LocalCopy {
     pub(crate) fn file_path(&self, index: usize) -> PathBuf {
         let dir = match self.is_adopted(index) {
             true => self.final_path().to_owned(),
-            false => self.folder(),
+            false => self.directory(),
         };
         dir.join(&self.layout.files()[index].path)
     }

@@ -65,24 +65,24 @@ pub(crate) struct StagedRecord {
     /// The metadata of each file, in manifest order.
     pub(crate) files: Vec<StagedFile>,
     /// Distinguishes the published directory from another one that was put at its path.
-    pub(crate) folder: FolderIdentity,
+    pub(crate) directory: DirectoryIdentity,
 }
 
 /// Identifies a directory across renames. It includes the birth time, because inode numbers are reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FolderIdentity {
+pub(crate) struct DirectoryIdentity {
     inode: u64,
     /// Nanoseconds since the epoch; 0 where the filesystem does not know it.
     born_ns: u64,
 }
 
-impl std::fmt::Display for FolderIdentity {
+impl std::fmt::Display for DirectoryIdentity {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} {}", self.inode, self.born_ns)
     }
 }
 
-impl FolderIdentity {
+impl DirectoryIdentity {
     /// Whether this was created after `other`. `false` if the filesystem has no birth times.
     pub(super) fn is_younger_than(self, other: Self) -> bool {
         other.born_ns != 0 && self.born_ns > other.born_ns

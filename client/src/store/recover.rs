@@ -14,7 +14,7 @@ use super::{
     layout::{JOURNAL, Layout, RECORD},
     local_copy::LocalCopy,
     naming,
-    records::{FolderIdentity, StagedRecord, StagingRecord},
+    records::{DirectoryIdentity, StagedRecord, StagingRecord},
     types::StoreConfig,
 };
 use crate::resources::Resources;
@@ -130,10 +130,10 @@ fn lock(root: &Path, path: &Path) -> Result<File, StoreError> {
     Ok(file)
 }
 
-pub(super) fn list(folder: &Path) -> Result<Vec<PathBuf>, StoreError> {
+pub(super) fn list(directory: &Path) -> Result<Vec<PathBuf>, StoreError> {
     let entries =
-        fs::read_dir(folder).and_then(|all| all.map(|e| Ok(e?.path())).collect::<io::Result<Vec<_>>>());
-    let mut entries = entries.map_err(io_error("list", folder))?;
+        fs::read_dir(directory).and_then(|all| all.map(|e| Ok(e?.path())).collect::<io::Result<Vec<_>>>());
+    let mut entries = entries.map_err(io_error("list", directory))?;
     entries.sort();
     Ok(entries)
 }
@@ -143,7 +143,7 @@ pub(super) fn list(folder: &Path) -> Result<Vec<PathBuf>, StoreError> {
 pub(crate) fn copies(context: &Arc<StoreContext>) -> Result<BTreeMap<ModelRef, Arc<LocalCopy>>, StoreError> {
     let mut found = BTreeMap::new();
     let mut unknown = BTreeSet::new();
-    let own = FolderIdentity::of(&context.own.metadata().map_err(unexamined(&context.own))?);
+    let own = DirectoryIdentity::of(&context.own.metadata().map_err(unexamined(&context.own))?);
     let (location_path, location) = (context.own.join(LOCATION), format!("{own}\n"));
     let earlier = fs::read_to_string(&location_path).unwrap_or_default();
     let new_location = (!earlier.is_empty() && earlier != location).then_some(own);
@@ -245,7 +245,7 @@ pub(super) fn staging(context: &Arc<StoreContext>, path: &Path) -> Result<Option
 pub(crate) fn staged(
     context: &Arc<StoreContext>,
     path: &Path,
-    new_location: Option<FolderIdentity>,
+    new_location: Option<DirectoryIdentity>,
 ) -> Result<Option<LocalCopy>, StoreError> {
     let Some((record, manifest)) = StagedRecord::read(path)? else {
         return Ok(None);
@@ -283,10 +283,10 @@ pub(crate) fn staged(
         }
         Err(source) => return Err(unexamined(final_path)(source)),
     };
-    let identity = FolderIdentity::of(&dir.metadata().map_err(unexamined(final_path))?);
-    let origin = match identity == record.folder {
+    let identity = DirectoryIdentity::of(&dir.metadata().map_err(unexamined(final_path))?);
+    let origin = match identity == record.directory {
         true => Origin::Published,
-        false if new_location.is_some_and(|own| own.is_younger_than(record.folder)) => Origin::Copied,
+        false if new_location.is_some_and(|own| own.is_younger_than(record.directory)) => Origin::Copied,
         false => Origin::Foreign,
     };
     let dir = DataDir::new(layout, dir);

@@ -8,7 +8,7 @@ use super::{
     crash::step,
     error::{StoreError, io_error},
     naming,
-    records::{FolderIdentity, StagedRecord},
+    records::{DirectoryIdentity, StagedRecord},
     recover::{discard, discard_as, list},
 };
 use mooncake_proto::ids::ModelRef;
@@ -37,7 +37,7 @@ impl Store {
             .as_ref()
             .filter(|local_copy| local_copy.if_published(|copy| copy.is_foreign()) == Some(false));
         let held = published
-            .and_then(|local_copy| Some(FolderIdentity::of(&local_copy.dir.handle().metadata().ok()?)));
+            .and_then(|local_copy| Some(DirectoryIdentity::of(&local_copy.dir.handle().metadata().ok()?)));
         if let Some(local_copy) = local_copy {
             local_copy.close("it was deleted");
             self.unlist(&local_copy, "it was deleted");
@@ -47,22 +47,22 @@ impl Store {
 
     /// Deletes a model's files and records. `held` identifies the published directory in case its record is gone or out
     /// of date.
-    fn delete_files(&self, model: &ModelRef, held: Option<FolderIdentity>) -> Result<(), StoreError> {
+    fn delete_files(&self, model: &ModelRef, held: Option<DirectoryIdentity>) -> Result<(), StoreError> {
         let (context, key) = (&self.inner.context, naming::key(model));
         let record = context.own.join(STAGED).join(&key);
-        let folder = self.root().join(naming::final_path(model));
-        let published = held.or(StagedRecord::read(&record)?.map(|(record, _)| record.folder));
-        match fs::symlink_metadata(&folder) {
-            Ok(meta) if meta.is_dir() && published == Some(FolderIdentity::of(&meta)) => {
-                make_writable(&folder, &meta).map_err(io_error("remove", &folder))?;
+        let directory = self.root().join(naming::final_path(model));
+        let published = held.or(StagedRecord::read(&record)?.map(|(record, _)| record.directory));
+        match fs::symlink_metadata(&directory) {
+            Ok(meta) if meta.is_dir() && published == Some(DirectoryIdentity::of(&meta)) => {
+                make_writable(&directory, &meta).map_err(io_error("remove", &directory))?;
                 step("delete::before_rename");
-                discard_as(context, &folder, Path::new(&key))?;
+                discard_as(context, &directory, Path::new(&key))?;
             }
             Ok(_) => {
-                tracing::warn!(path = %folder.display(), "not deleting a path that this node did not publish")
+                tracing::warn!(path = %directory.display(), "not deleting a path that this node did not publish")
             }
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {}
-            Err(error) => return Err(io_error("examine", folder)(error)),
+            Err(error) => return Err(io_error("examine", directory)(error)),
         }
         step("delete::before_record");
         discard(context, &record)?;
@@ -82,7 +82,7 @@ impl Store {
             }
         }
         let _parents = context.parents.lock();
-        let mut parents = folder
+        let mut parents = directory
             .ancestors()
             .skip(1)
             .take_while(|parent| *parent != self.root());

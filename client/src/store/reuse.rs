@@ -294,7 +294,7 @@ impl Store {
             return;
         }
         let donors = find_donors(copy, large, &self.suppliers(copy, reusable), reusable);
-        if donors.is_empty() || tree::create_folders(dir, copy.manifest()).is_err() {
+        if donors.is_empty() || tree::create_directories(dir, copy.manifest()).is_err() {
             return;
         }
         for (index, donor) in donors {

@@ -36,7 +36,7 @@ impl LocalCopy {
     ) -> Result<(), StoreError> {
         if files.len() > SYNCFS_FILES && self.can_syncfs() {
             return rustix::fs::syncfs(self.dir.handle())
-                .map_err(|error| io_error("sync", self.folder())(error.into()));
+                .map_err(|error| io_error("sync", self.directory())(error.into()));
         }
         let sync_all = |files: &[Arc<Version>]| {
             files.iter().try_for_each(|version| {

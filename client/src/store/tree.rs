@@ -21,7 +21,7 @@ const STAT_BLOCK_BYTES: u64 = 512;
 pub(crate) type TreeError = (&'static str, String, io::Error);
 
 /// The directories of the manifest's files, parents before children.
-pub(crate) fn folders(manifest: &Manifest) -> BTreeSet<&str> {
+pub(crate) fn directories(manifest: &Manifest) -> BTreeSet<&str> {
     let mut all = BTreeSet::new();
     for file in &manifest.files {
         for (end, _) in file.path.match_indices('/') {
@@ -110,7 +110,7 @@ pub(super) fn allocated_bytes(dir: &File, manifest: &Manifest) -> u64 {
 
 /// Creates the missing files at full size, and keeps existing content. Returns the paths of those that are not preallocated.
 pub(crate) fn create<'a>(dir: &File, manifest: &'a Manifest) -> Result<BTreeSet<&'a str>, TreeError> {
-    create_folders(dir, manifest)?;
+    create_directories(dir, manifest)?;
     // tmpfs allocates page by page, which takes as long as writing the files and would leave the link idle.
     let sparse = rustix::fs::fstatfs(dir).is_ok_and(|fs| fs.f_type == libc::TMPFS_MAGIC);
     let mut unallocated = BTreeSet::new();
@@ -122,7 +122,7 @@ pub(crate) fn create<'a>(dir: &File, manifest: &'a Manifest) -> Result<BTreeSet<
         unallocated.extend(is_sparse.then_some(&*file.path));
         step("begin::after_allocate");
     }
-    sync_folders(dir, manifest, || (), || ())?;
+    sync_directories(dir, manifest, || (), || ())?;
     Ok(unallocated)
 }
 
@@ -141,16 +141,16 @@ fn create_at_size(dir: &File, path: &str, size: u64, sparse: bool) -> io::Result
     reserve(&file, size, sparse)
 }
 
-pub(super) fn create_folders(dir: &File, manifest: &Manifest) -> Result<(), TreeError> {
-    for folder in folders(manifest) {
-        let made = match folder.rsplit_once('/') {
-            None => rustix::fs::mkdirat(dir, folder, DIR_MODE),
+pub(super) fn create_directories(dir: &File, manifest: &Manifest) -> Result<(), TreeError> {
+    for directory in directories(manifest) {
+        let made = match directory.rsplit_once('/') {
+            None => rustix::fs::mkdirat(dir, directory, DIR_MODE),
             Some((parent, name)) => open_below(dir, parent, DIR_FLAGS, Mode::empty())
                 .and_then(|parent| rustix::fs::mkdirat(parent, name, DIR_MODE)),
         };
         match made {
             Ok(()) | Err(Errno::EXIST) => {}
-            Err(e) => return Err(("create folder", folder.to_owned(), e.into())),
+            Err(e) => return Err(("create folder", directory.to_owned(), e.into())),
         }
     }
     Ok(())
@@ -197,17 +197,17 @@ fn reserve(file: &File, size: u64, sparse: bool) -> io::Result<bool> {
 }
 
 /// Makes every entry of the tree durable, children before parents.
-pub(super) fn sync_folders(
+pub(super) fn sync_directories(
     dir: &File,
     manifest: &Manifest,
     before: impl Fn(),
     after: impl Fn(),
 ) -> Result<(), TreeError> {
-    for folder in folders(manifest).into_iter().rev() {
+    for directory in directories(manifest).into_iter().rev() {
         before();
-        open_below(dir, folder, DIR_FLAGS, Mode::empty())
+        open_below(dir, directory, DIR_FLAGS, Mode::empty())
             .and_then(rustix::fs::fsync)
-            .map_err(|e| ("sync folder", folder.to_owned(), e.into()))?;
+            .map_err(|e| ("sync folder", directory.to_owned(), e.into()))?;
         after();
     }
     before();

@@ -6,7 +6,7 @@
 
 use super::{
     descriptors::Descriptors,
-    records::FolderIdentity,
+    records::DirectoryIdentity,
     writers::{self, WriteWatch, WriteWatches},
 };
 use crate::bits::Bits;
@@ -27,7 +27,7 @@ const COARSE_TICK: Duration = Duration::from_secs(2);
 /// The metadata of a regular file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Stamp {
-    pub(super) identity: FolderIdentity,
+    pub(super) identity: DirectoryIdentity,
     pub(super) size_bytes: u64,
     /// The modification time, in nanoseconds since the Unix epoch.
     pub(super) mtime_ns: i64,
@@ -39,7 +39,7 @@ impl Stamp {
     /// `None` for anything but a regular file.
     pub(super) fn of(meta: &Metadata) -> Option<Self> {
         meta.is_file().then(|| Self {
-            identity: FolderIdentity::of(meta),
+            identity: DirectoryIdentity::of(meta),
             size_bytes: meta.len(),
             mtime_ns: (meta.mtime().saturating_mul(1_000_000_000)).saturating_add(meta.mtime_nsec()),
             ctime: (meta.ctime(), meta.ctime_nsec()),
@@ -80,7 +80,7 @@ pub(super) struct Version {
     pub(super) id: u64,
     /// The file's index in the manifest.
     pub(super) index: usize,
-    pub(super) identity: FolderIdentity,
+    pub(super) identity: DirectoryIdentity,
     /// Whether the file was staged for a final directory that already exists, and so is renamed into it individually.
     pub(super) is_merged: bool,
     pub(super) blocks: Range<u32>,

@@ -433,8 +433,8 @@ pub fn noise(seed: u64, len: usize) -> Vec<u8> {
     mooncake_testing::data::noise(seed, len)
 }
 
-/// Creates a model version with files of these sizes, and writes them below `folder`.
-pub fn version(name: &str, folder: &Path, sizes: &[usize]) -> Version {
+/// Creates a model version with files of these sizes, and writes them below `directory`.
+pub fn version(name: &str, directory: &Path, sizes: &[usize]) -> Version {
     let model = ModelRef {
         model_id: format!("org/{name}"),
         revision: "r1".into(),
@@ -454,7 +454,7 @@ pub fn version(name: &str, folder: &Path, sizes: &[usize]) -> Version {
     };
     for (n, &len) in sizes.iter().enumerate() {
         let (path, bytes) = (format!("sub{n}/file{n}.bin"), noise(n as u64 + 1, len));
-        let at = folder.join(name).join(&path);
+        let at = directory.join(name).join(&path);
         std::fs::create_dir_all(at.parent().unwrap()).unwrap();
         std::fs::write(&at, &bytes).unwrap();
         let chunk_count = (len as u64).div_ceil(100_000);
@@ -496,10 +496,10 @@ impl Version {
         .into()
     }
 
-    /// Asserts that `folder` has each of the version's files with the right content.
-    pub fn check(&self, folder: impl AsRef<Path>) {
+    /// Asserts that `directory` has each of the version's files with the right content.
+    pub fn check(&self, directory: impl AsRef<Path>) {
         for (path, bytes) in &self.files {
-            let staged = std::fs::read(folder.as_ref().join(path)).unwrap();
+            let staged = std::fs::read(directory.as_ref().join(path)).unwrap();
             assert!(staged == *bytes, "{path} differs");
         }
     }

@@ -17,7 +17,7 @@ fn crash_at_each(
         for (nth, lose_power) in [(1, false), (1, true), (2, true)] {
             let (bed, point) = (Bed::new(), format!("{name}#{nth}"));
             finish(&bed.root(), &truth);
-            prepare(&final_folder(&bed.root()));
+            prepare(&final_directory(&bed.root()));
             let mut env = [env, &[(ENV_KILL_AT, &point)]].concat();
             env.extend(lose_power.then(|| (ENV_POWER, bed.disk.path().to_str().unwrap())));
             let outcome = follow(spawn(&bed.root(), &env), |_, _| ());
@@ -43,9 +43,9 @@ fn an_interrupted_repair_leaves_each_file_old_or_repaired() {
         }
         bytes
     };
-    let damage = |folder: &Path| {
+    let damage = |directory: &Path| {
         for index in [0, 3] {
-            let mut file = fs::File::create(folder.join(FILES[index].0)).unwrap();
+            let mut file = fs::File::create(directory.join(FILES[index].0)).unwrap();
             file.write_all(&damaged(index))
                 .and_then(|()| file.sync_all())
                 .unwrap();
@@ -53,7 +53,7 @@ fn an_interrupted_repair_leaves_each_file_old_or_repaired() {
     };
     crash_at_each(REPAIR_FAILPOINTS, &[], damage, |root, point| {
         let mut found = BTreeMap::new();
-        walk(&final_folder(root), "", &mut found);
+        walk(&final_directory(root), "", &mut found);
         assert_eq!(found.len(), FILES.len(), "{point}");
         for (index, (path, _)) in FILES.iter().enumerate() {
             assert!(

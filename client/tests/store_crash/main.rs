@@ -264,12 +264,12 @@ fn follow(mut child: Child, mut on_line: impl FnMut(&mut Child, usize)) -> Outco
     }
 }
 
-fn final_folder(root: &Path) -> PathBuf {
+fn final_directory(root: &Path) -> PathBuf {
     root.join("p/org--m/r/f")
 }
 
-fn walk(folder: &Path, below: &str, out: &mut BTreeMap<String, Vec<u8>>) {
-    for entry in fs::read_dir(folder).unwrap() {
+fn walk(directory: &Path, below: &str, out: &mut BTreeMap<String, Vec<u8>>) {
+    for entry in fs::read_dir(directory).unwrap() {
         let entry = entry.unwrap();
         let path = format!("{below}{}", entry.file_name().to_str().unwrap());
         if entry.file_type().unwrap().is_dir() {
@@ -282,12 +282,12 @@ fn walk(folder: &Path, below: &str, out: &mut BTreeMap<String, Vec<u8>>) {
 
 /// Checks that the final directory is either complete or absent. Returns whether it exists.
 fn check_final(root: &Path) -> Result<bool, String> {
-    let folder = final_folder(root);
-    if !folder.exists() {
+    let directory = final_directory(root);
+    if !directory.exists() {
         return Ok(false);
     }
     let mut got = BTreeMap::new();
-    walk(&folder, "", &mut got);
+    walk(&directory, "", &mut got);
     let want: BTreeMap<_, _> = FILES
         .iter()
         .enumerate()
@@ -352,11 +352,11 @@ fn finish(root: &Path, truth: &Truth) {
     assert_eq!(check_final(root), Ok(true));
     let store = open(root);
     std::assert_matches!(store.holdings()[0].state, CopyState::Staged { .. });
-    for folder in ["staging", "trash", "quarantine"] {
-        let left: Vec<_> = fs::read_dir(root.join(".mooncake").join(folder))
+    for directory in ["staging", "trash", "quarantine"] {
+        let left: Vec<_> = fs::read_dir(root.join(".mooncake").join(directory))
             .unwrap()
             .collect();
-        assert!(left.is_empty(), "{folder}: {left:?}");
+        assert!(left.is_empty(), "{directory}: {left:?}");
     }
 }
 

@@ -22,12 +22,12 @@ const LOOP_MAJOR: u32 = 7;
 
 /// Simulates a power loss: no further write reaches this filesystem's disk, and all unsynced data is lost.
 pub fn shut_down(mount: &Path) -> Result<()> {
-    let folder = File::open(mount)?;
+    let directory = File::open(mount)?;
     // SAFETY: `FS_IOC_SHUTDOWN` takes a pointer to a `u32`, which it only reads. `request` owns that `u32`, and
-    // `folder` keeps the descriptor open, for the whole call.
+    // `directory` keeps the descriptor open, for the whole call.
     unsafe {
         let request = rustix::ioctl::Setter::<FS_IOC_SHUTDOWN, u32>::new(NO_LOG_FLUSH);
-        rustix::ioctl::ioctl(&folder, request)
+        rustix::ioctl::ioctl(&directory, request)
             .with_context(|| format!("cannot shut the filesystem at {} down", mount.display()))
     }
 }

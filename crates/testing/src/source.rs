@@ -91,7 +91,7 @@ impl Behaviour {
 const STALL_POLL: Duration = Duration::from_millis(20);
 
 struct Shared {
-    folder: PathBuf,
+    directory: PathBuf,
     behaviour: Mutex<Behaviour>,
     bytes_per_second: Mutex<Option<u64>>,
     /// The earliest time at which the rate limit `bytes_per_second` allows the next frame.
@@ -154,15 +154,15 @@ pub struct HttpSource {
 }
 
 impl HttpSource {
-    /// Serves the files below `folder` on loopback.
-    pub async fn start(folder: &Path) -> Result<Self> {
-        Self::listen(folder, "127.0.0.1:0").await
+    /// Serves the files below `directory` on loopback.
+    pub async fn start(directory: &Path) -> Result<Self> {
+        Self::listen(directory, "127.0.0.1:0").await
     }
 
-    /// Serves the files below `folder` at this address, from the current runtime.
-    pub async fn listen(folder: &Path, address: &str) -> Result<Self> {
+    /// Serves the files below `directory` at this address, from the current runtime.
+    pub async fn listen(directory: &Path, address: &str) -> Result<Self> {
         let shared = Arc::new(Shared {
-            folder: folder.to_owned(),
+            directory: directory.to_owned(),
             behaviour: Mutex::new(Behaviour::Honest),
             bytes_per_second: Mutex::new(None),
             free_at: Mutex::new(Instant::now()),
@@ -297,7 +297,7 @@ async fn serve(
     let file = if behaviour == Behaviour::NotFound || path.split('/').any(|c| c == "..") {
         None
     } else {
-        File::open(shared.folder.join(&path)).ok()
+        File::open(shared.directory.join(&path)).ok()
     };
     let Some(file) = file else {
         return answer(StatusCode::NOT_FOUND, Body::from("there is no such object here"));

@@ -7,7 +7,7 @@ use std::{
 };
 
 /// The data directory of each model that the node with this root is still receiving.
-pub fn staging_folders(root: &Path) -> Vec<PathBuf> {
+pub fn staging_directories(root: &Path) -> Vec<PathBuf> {
     stagings(root).into_iter().map(|s| s.join("data")).collect()
 }
 

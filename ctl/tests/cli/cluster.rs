@@ -1,6 +1,6 @@
 //! The commands about the masters themselves.
 
-use crate::{at, ctl, exits, fake::*, folder, stdout};
+use crate::{at, ctl, directory, exits, fake::*, stdout};
 use axum::response::{IntoResponse, Response};
 use mooncake_proto::{
     api::{ClusterStatus, MemberView, MembershipAnswer, ProblemCode},
@@ -136,7 +136,7 @@ fn backup_file() -> Vec<u8> {
 
 #[tokio::test]
 async fn backup_gets_its_final_name_only_when_complete() {
-    let dir = folder();
+    let dir = directory();
     let file = at(&dir, "backup.mcb");
     std::fs::write(&file, "the last one").unwrap();
     let before = std::fs::read_dir(dir.path()).unwrap().count();

@@ -5,7 +5,7 @@ use crate::*;
 #[tokio::test]
 async fn directory_is_sent_as_a_manifest_with_a_selector() {
     let fake = Fake::start(friendly).await;
-    let dir = folder();
+    let dir = directory();
     let output = ctl(
         &[&fake.url],
         &[
@@ -38,7 +38,7 @@ async fn directory_is_sent_as_a_manifest_with_a_selector() {
 #[tokio::test]
 async fn manifest_created_in_advance_can_be_distributed_with_options() {
     let fake = Fake::start(friendly).await;
-    let dir = folder();
+    let dir = directory();
     let file = at(&dir, "m.json");
     let prefix = "https://store/models/";
     let output = ctl(
@@ -102,7 +102,7 @@ async fn manifest_created_in_advance_can_be_distributed_with_options() {
 #[tokio::test]
 async fn complete_request_file_is_sent_unchanged() {
     let fake = Fake::start(friendly).await;
-    let dir = folder();
+    let dir = directory();
     let file = at(&dir, "request.json");
     let whole = include_str!("../../../proto/tests/data/rfc_example.json");
     std::fs::write(&file, whole).unwrap();
@@ -168,7 +168,7 @@ async fn failover_between_masters_creates_only_one_job() {
     let slow = Fake::start(|_| problem(ProblemCode::OutcomeUnknown, "the leader died")).await;
     let good = Fake::start(friendly).await;
     let dead = format!("http://{}", nobody());
-    let dir = folder();
+    let dir = directory();
     let endpoints = [&dead, &draining.url, &slow.url, &good.url].map(String::as_str);
     let output = ctl(&endpoints, &["distribute", &at(&dir, "m"), "--to", "n1:25001"]).await;
     exits(&output, 0, &[]);

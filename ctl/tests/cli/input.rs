@@ -11,7 +11,7 @@ fn last_manifest(fake: &Fake) -> mooncake_proto::manifest::Manifest {
 
 #[tokio::test]
 async fn metadata_is_skipped_unless_the_version_exists_with_it() {
-    let dir = folder();
+    let dir = directory();
     fs::create_dir(at(&dir, "m/.git")).unwrap();
     fs::write(at(&dir, "m/.git/HEAD"), "1").unwrap();
     for revision in ["", "--revision v1"] {
@@ -43,7 +43,7 @@ async fn metadata_is_skipped_unless_the_version_exists_with_it() {
 
 #[tokio::test]
 async fn filters_apply_to_directories_and_manifests() {
-    let (fake, dir) = (Fake::start(friendly).await, folder());
+    let (fake, dir) = (Fake::start(friendly).await, directory());
     let (model, manifest) = (at(&dir, "m"), at(&dir, "manifest"));
     fs::write(at(&dir, "m/w-00001-of-00002.bin"), "w").unwrap();
     let missing = ["w-00002-of-00002.bin"];
@@ -71,7 +71,7 @@ async fn filters_apply_to_directories_and_manifests() {
 
 #[tokio::test]
 async fn mistakes_in_a_manifest_name_the_field() {
-    let (fake, dir) = (Fake::start(friendly).await, folder());
+    let (fake, dir) = (Fake::start(friendly).await, directory());
     let file = at(&dir, "manifest.txt");
     for (text, code, says) in [
         (
@@ -98,7 +98,7 @@ async fn mistakes_in_a_manifest_name_the_field() {
 
 #[tokio::test]
 async fn a_large_file_needs_little_memory() {
-    let (fake, dir) = (Fake::start(friendly).await, folder());
+    let (fake, dir) = (Fake::start(friendly).await, directory());
     for (name, code) in [("big.gguf", 0), ("big.json", 2)] {
         fs::File::create(at(&dir, name))
             .unwrap()

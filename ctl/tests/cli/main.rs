@@ -231,7 +231,7 @@ fn friendly(request: &Request) -> axum::response::Response {
     }
 }
 
-fn folder() -> tempfile::TempDir {
+fn directory() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir_all(dir.path().join("m/sub")).unwrap();
     for (path, bytes) in [
@@ -284,7 +284,7 @@ async fn unreachable_masters_exit_with_code_3() {
         3,
         &[&dead, "refused", &stranger.url, "is it a master?", "--endpoint"],
     );
-    let dir = folder();
+    let dir = directory();
     let output = ctl(
         &[&dead],
         &["distribute", &at(&dir, "m"), "--to", "n1:1", "--job-id", "j-9"],
@@ -358,7 +358,7 @@ async fn refusals_and_usage_errors_exit_with_code_2() {
     })
     .await;
     use axum::response::IntoResponse;
-    let dir = folder();
+    let dir = directory();
     let m = at(&dir, "m");
     exits(
         &ctl(&[&fake.url], &["distribute", &m, "--to", "n1:1", "--job-id=j"]).await,
@@ -620,7 +620,7 @@ async fn help_teaches() {
 
 #[tokio::test]
 async fn failed_manifest_command_leaves_no_file() {
-    let dir = folder();
+    let dir = directory();
     std::os::unix::fs::symlink("nowhere", Path::new(&at(&dir, "m/broken"))).unwrap();
     let file = at(&dir, "out.json");
     exits(

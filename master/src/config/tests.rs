@@ -127,8 +127,8 @@ fn initial_cluster() {
 
 #[test]
 fn files_of_both_kinds_and_flags_win() {
-    let folder = tempfile::tempdir().unwrap();
-    let toml = folder.path().join("m.toml");
+    let directory = tempfile::tempdir().unwrap();
+    let toml = directory.path().join("m.toml");
     std::fs::write(
         &toml,
         "node_id = 2\nrpc-port = 70\nbootstrap = true\ninitial_cluster = [\"1=a:1/a:2\", \"2=b:1/b:2\"]\n",
@@ -147,7 +147,7 @@ fn files_of_both_kinds_and_flags_win() {
     .unwrap();
     assert_eq!((config.rpc.port, config.bootstrap), (71, false));
 
-    let yaml = folder.path().join("m.yml");
+    let yaml = directory.path().join("m.yml");
     std::fs::write(
         &yaml,
         "node_id: 1\nmetrics_port: 72\ninitial_cluster:\n  1: a:1/a:2\n  2: b:1/b:2\n",
@@ -159,8 +159,8 @@ fn files_of_both_kinds_and_flags_win() {
 
 #[test]
 fn errors_in_a_config_file_name_the_file() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("m.toml");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("m.toml");
     let path = file.to_str().unwrap();
     for (text, why) in [
         ("nod_id = 2", "no setting 'nod_id'"),

@@ -378,7 +378,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn next_leader_completes_an_interrupted_change() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let listeners: BTreeMap<NodeId, TcpListener> = (1..=3)
             .map(|id| (id, TcpListener::bind("127.0.0.1:0").unwrap()))
             .collect();
@@ -394,7 +394,7 @@ mod tests {
             let options = Options {
                 cluster_id: "test".into(),
                 node_id: id,
-                data_dir: folder.path().join(id.to_string()),
+                data_dir: directory.path().join(id.to_string()),
                 secret: None,
                 timers: Timers {
                     heartbeat_ms: 200,

@@ -260,10 +260,10 @@ mod tests {
 
     #[test]
     fn removal_note_persists() {
-        let folder = tempfile::tempdir().unwrap();
-        assert_eq!(check_note(folder.path()), Ok(()));
-        write_note(folder.path(), &removed_text(&me(), "master 1")).unwrap();
-        let why = check_note(folder.path()).unwrap_err();
+        let directory = tempfile::tempdir().unwrap();
+        assert_eq!(check_note(directory.path()), Ok(()));
+        write_note(directory.path(), &removed_text(&me(), "master 1")).unwrap();
+        let why = check_note(directory.path()).unwrap_err();
         assert!(why.contains("master 3") && why.contains("cluster add"), "{why}");
     }
 }

@@ -46,15 +46,15 @@ pub(super) fn run(flags: &RecoverFlags, resources: Resources) -> Result<String, 
              the removal is lost then"
         )
     })?;
-    let folder = Offline::open_on(&flags.data_dir, resources.engine).map_err(|error| error.to_string())?;
-    let old = folder.identity().clone();
+    let directory = Offline::open_on(&flags.data_dir, resources.engine).map_err(|error| error.to_string())?;
+    let old = directory.identity().clone();
     let id = old.node_id;
     if flags.node_id.is_some_and(|wanted| wanted != id) {
         return Err(format!(
             "data folder {dir} is that of master {id}: correct --node-id or --data-dir"
         ));
     }
-    let Some(last) = folder.last_log_id() else {
+    let Some(last) = directory.last_log_id() else {
         return Err(format!(
             "data folder {dir} has no log yet: there is nothing to recover"
         ));
@@ -62,13 +62,13 @@ pub(super) fn run(flags: &RecoverFlags, resources: Resources) -> Result<String, 
     let Life {
         mut state,
         membership,
-    } = read(&folder, versions).map_err(|error| match error {
+    } = read(&directory, versions).map_err(|error| match error {
         ReadError::Open(error) => error.to_string(),
         ReadError::Entry(why) => format!("data folder {dir}: {why}. Nothing was changed"),
     })?;
-    let before = members_before(folder.begun(), &membership);
+    let before = members_before(directory.begun(), &membership);
     if flags.dry_run {
-        return Ok(dry_run(&folder, last, &state, &before));
+        return Ok(dry_run(&directory, last, &state, &before));
     }
     let known = membership.get_node(&id);
     let address = |flag: &Option<String>, known: Option<&String>, name: &str| {
@@ -89,7 +89,7 @@ pub(super) fn run(flags: &RecoverFlags, resources: Resources) -> Result<String, 
 
     let old_epoch = state.recovery_epoch();
     let epoch = next_epoch(&flags.epoch, old_epoch, now_s())?;
-    let voted = folder.vote().map_or(0, |vote| vote.leader_id.term());
+    let voted = directory.vote().map_or(0, |vote| vote.leader_id.term());
     let term = voted.max(last.committed_leader_id().term) + 1;
     let index = last.index() + 1;
     // Use the state's time rather than this machine's clock, which no other master has checked.
@@ -99,11 +99,11 @@ pub(super) fn run(flags: &RecoverFlags, resources: Resources) -> Result<String, 
 
     // Write these files only on the first run. An interrupted run has already written them, and may have replaced the
     // membership since.
-    if folder.begun().is_none() {
+    if directory.begun().is_none() {
         FormerMembers::write(&flags.data_dir, membership.membership())?;
         Lineage::inherit(&flags.data_dir, membership.membership())?;
     }
-    let new = folder
+    let new = directory
         .begin_new_life(&note(&before), |identity| {
             let node = Node {
                 rpc_address: rpc.clone(),
@@ -164,7 +164,7 @@ fn members_before(noted: Option<&str>, now: &StoredMembership) -> Vec<NodeId> {
     }
 }
 
-fn dry_run(folder: &Offline, last: LogId, state: &State, before: &[NodeId]) -> String {
+fn dry_run(directory: &Offline, last: LogId, state: &State, before: &[NodeId]) -> String {
     format!(
         "The folder is that of master {} of the cluster {} and can be recovered. Nothing was changed.\n\
          \x20 log ends at     term {}, index {}\n\
@@ -173,8 +173,8 @@ fn dry_run(folder: &Offline, last: LogId, state: &State, before: &[NodeId]) -> S
          \x20 recovery epoch  {}\n\
          Of several disks recover the one with the highest term here, and of equal terms the highest index: a longer log of \
          a lower term holds less of what was acknowledged.",
-        folder.identity().node_id,
-        folder.identity().cluster_id,
+        directory.identity().node_id,
+        directory.identity().cluster_id,
         last.committed_leader_id().term,
         last.index(),
         contents(state),
@@ -184,11 +184,11 @@ fn dry_run(folder: &Offline, last: LogId, state: &State, before: &[NodeId]) -> S
 
 /// The cluster version at the end of the log. The saved commit index can lag, so every entry counts.
 pub(crate) fn stored_cluster_version(data_dir: &Path, resources: &Resources) -> Result<u32, StartError> {
-    let folder = match Offline::open_on(data_dir, resources.engine.clone()) {
+    let directory = match Offline::open_on(data_dir, resources.engine.clone()) {
         Err(OpenError::Unfit { .. }) => return Ok(State::new().cluster_version()),
-        folder => folder?,
+        directory => directory?,
     };
-    match read(&folder, resources.versions) {
+    match read(&directory, resources.versions) {
         Ok(life) => Ok(life.state.cluster_version()),
         Err(ReadError::Open(error)) => Err(error.into()),
         Err(ReadError::Entry(why)) => Err(StartError::TooOld(why.into())),
@@ -196,8 +196,8 @@ pub(crate) fn stored_cluster_version(data_dir: &Path, resources: &Resources) -> 
 }
 
 /// The state and the membership at the end of the log.
-fn read(folder: &Offline, versions: Versions) -> Result<Life, ReadError> {
-    let mut life = match folder.snapshot()? {
+fn read(directory: &Offline, versions: Versions) -> Result<Life, ReadError> {
+    let mut life = match directory.snapshot()? {
         None => Life {
             state: State::new(),
             membership: StoredMembership::default(),
@@ -212,7 +212,7 @@ fn read(folder: &Offline, versions: Versions) -> Result<Life, ReadError> {
     versions
         .check(life.state.cluster_version())
         .map_err(ReadError::Entry)?;
-    folder.entries(|entry: Entry| {
+    directory.entries(|entry: Entry| {
         let at = entry.log_id;
         match entry.payload {
             EntryPayload::Blank => {}

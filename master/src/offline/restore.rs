@@ -9,7 +9,7 @@ use std::path::Path;
 use mooncake_proto::backup::{self, Backup};
 use mooncake_proto::digest::Digest;
 use mooncake_raft_store::{
-    Membership, NewLife, Node, NodeId, SnapshotMeta, StoredMembership, Vote, create_folder_on,
+    Membership, NewLife, Node, NodeId, SnapshotMeta, StoredMembership, Vote, create_directory_on,
     create_private_dir, decode_snapshot_meta, is_vacant, log_id, sabotage,
 };
 use mooncake_state::State;
@@ -98,7 +98,7 @@ pub(super) fn run(flags: &RestoreFlags, resources: Resources) -> Result<String, 
         }
         Lineage::inherit(&flags.data_dir, former.last_membership.membership())?;
     }
-    create_folder_on(&flags.data_dir, resources.engine, &cluster_id, id, &disk_id, &new)
+    create_directory_on(&flags.data_dir, resources.engine, &cluster_id, id, &disk_id, &new)
         .map_err(|error| error.to_string())?;
     let rest: Vec<String> = members
         .0

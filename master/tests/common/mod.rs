@@ -118,14 +118,14 @@ pub struct Local {
 /// How the masters of a test cluster are started.
 #[derive(Clone)]
 pub struct Setup {
-    pub folder: std::path::PathBuf,
+    pub directory: std::path::PathBuf,
     pub members: BTreeMap<u64, MemberAddress>,
     pub snapshot_every: u64,
     pub snapshot_keep: u64,
 }
 
 impl Setup {
-    pub fn new(folder: &Path, size: u64) -> Self {
+    pub fn new(directory: &Path, size: u64) -> Self {
         let members = (1..=size).map(|id| {
             (
                 id,
@@ -136,7 +136,7 @@ impl Setup {
             )
         });
         let setup = Self {
-            folder: folder.to_owned(),
+            directory: directory.to_owned(),
             members: members.collect(),
             snapshot_every: 10_000,
             snapshot_keep: 2_000,
@@ -148,14 +148,14 @@ impl Setup {
 
     /// The path of the file that holds [`secret`].
     pub fn secret_file(&self) -> std::path::PathBuf {
-        self.folder.join("secret")
+        self.directory.join("secret")
     }
 
     pub fn options(&self, id: u64) -> Options {
         Options {
             cluster_id: mooncake_proto::DEFAULT_CLUSTER_ID.into(),
             node_id: id,
-            data_dir: self.folder.join(format!("m{id}")),
+            data_dir: self.directory.join(format!("m{id}")),
             secret: Some(secret()),
             timers: CALM,
             snapshot_every: self.snapshot_every,

@@ -12,7 +12,7 @@ use super::*;
 
 /// How often the child is killed. Each round takes a fraction of a second.
 const ROUNDS: u64 = 40;
-/// The test that a child process is started with. It acts as the child when [`CHILD_FOLDER`] is set.
+/// The test that a child process is started with. It acts as the child when [`CHILD_DIRECTORY`] is set.
 const HOST: &str = "tests::crash::killed_in_a_write_loop_nothing_acknowledged_is_missing";
 
 /// What the child reported on its standard output before it died.
@@ -65,8 +65,8 @@ fn say(line: std::fmt::Arguments<'_>) {
 }
 
 /// The child process: opens the store and writes until it is killed. Each run uses a new term.
-async fn write_until_killed(folder: std::path::PathBuf, mode: String) {
-    let store = Store::open_with(&folder, options(), mode == "drop-sync").unwrap();
+async fn write_until_killed(directory: std::path::PathBuf, mode: String) {
+    let store = Store::open_with(&directory, options(), mode == "drop-sync").unwrap();
     let mut log = store.take_log_store().unwrap();
     let mut machine = store.state_machine(Chain::default()).unwrap();
     let mut reader = log.get_log_reader().await;
@@ -226,8 +226,8 @@ async fn check(store: &Store, log: &mut LogStore, heard: &Heard) -> Result<(), S
 }
 
 /// Starts the child, kills it after the given number of acknowledgements, and reads its output to the end.
-fn kill_after(folder: &Path, mode: &str, acknowledgements: u64, heard: &mut Heard) {
-    let (mut process, output) = child(HOST, folder, mode);
+fn kill_after(directory: &Path, mode: &str, acknowledgements: u64, heard: &mut Heard) {
+    let (mut process, output) = child(HOST, directory, mode);
     let mut count = 0;
     let mut killed = false;
     for line in output.lines() {
@@ -248,14 +248,14 @@ fn kill_after(folder: &Path, mode: &str, acknowledgements: u64, heard: &mut Hear
 
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_in_a_write_loop_nothing_acknowledged_is_missing() {
-    if let Some((folder, mode)) = child_task() {
-        return write_until_killed(folder, mode).await;
+    if let Some((directory, mode)) = child_task() {
+        return write_until_killed(directory, mode).await;
     }
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let mut heard = Heard::default();
     for round in 0..ROUNDS {
-        kill_after(folder.path(), "", 1 + (round * 53) % 400, &mut heard);
-        let store = open(folder.path());
+        kill_after(directory.path(), "", 1 + (round * 53) % 400, &mut heard);
+        let store = open(directory.path());
         let mut log = store.take_log_store().unwrap();
         check(&store, &mut log, &heard)
             .await
@@ -286,16 +286,16 @@ async fn killed_in_a_write_loop_nothing_acknowledged_is_missing() {
 /// file at startup and, once that is reset, by the check of the acknowledged entries.
 #[tokio::test(flavor = "multi_thread")]
 async fn store_that_skips_syncs_is_detected_after_a_kill() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = open(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(directory.path());
     store.close().await.unwrap();
     let mut heard = Heard::default();
-    kill_after(folder.path(), "drop-sync", 50, &mut heard);
-    let message = refused(folder.path());
+    kill_after(directory.path(), "drop-sync", 50, &mut heard);
+    let message = refused(directory.path());
     assert!(message.contains("were acknowledged"), "{message}");
 
-    crate::database::reset_witness(folder.path());
-    let store = open(folder.path());
+    crate::database::reset_witness(directory.path());
+    let store = open(directory.path());
     let mut log = store.take_log_store().unwrap();
     let found = check(&store, &mut log, &heard).await;
     assert!(found.is_err(), "dropped syncs went unnoticed");
@@ -305,12 +305,12 @@ async fn store_that_skips_syncs_is_detected_after_a_kill() {
 /// through `Fatal`, and everything acknowledged before it survives.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failing_disk_stops_the_store_and_loses_nothing() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let mut shell = Process::new("sh");
     shell
         .args(["-c", "trap '' XFSZ; ulimit -f 1000; exec \"$0\" \"$@\""])
         .arg(std::env::current_exe().unwrap());
-    let (mut process, output) = spawn(shell, HOST, folder.path(), "fill");
+    let (mut process, output) = spawn(shell, HOST, directory.path(), "fill");
     let mut heard = Heard::default();
     for line in output.lines() {
         heard.take(&line.unwrap());
@@ -319,7 +319,7 @@ async fn a_failing_disk_stops_the_store_and_loses_nothing() {
     assert!(status.success(), "{status}");
     assert!(heard.fatal, "the failure was never reported");
     assert!(heard.acknowledged.len() > 100);
-    let store = open(folder.path());
+    let store = open(directory.path());
     let mut log = store.take_log_store().unwrap();
     check(&store, &mut log, &heard).await.unwrap();
 }

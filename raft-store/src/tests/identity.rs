@@ -36,8 +36,8 @@ async fn disk_id_survives_reopening_and_store_is_pristine_until_first_vote() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_foreign_cluster_or_node_id_is_refused_and_changes_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    fill(folder.path()).await;
+    let directory = tempfile::tempdir().unwrap();
+    fill(directory.path()).await;
     for (cluster_id, node_id, what) in [
         ("other", 1, "cluster id is \"test-cluster\""),
         ("test-cluster", 2, "node id is \"1\""),
@@ -46,7 +46,7 @@ async fn a_foreign_cluster_or_node_id_is_refused_and_changes_nothing() {
             cluster_id: cluster_id.into(),
             node_id,
         };
-        let error = Store::open(folder.path(), options).err().unwrap();
+        let error = Store::open(directory.path(), options).err().unwrap();
         assert!(matches!(error, OpenError::Foreign { .. }), "{error}");
         assert!(error.to_string().contains(what), "{error}");
         assert!(
@@ -54,17 +54,17 @@ async fn a_foreign_cluster_or_node_id_is_refused_and_changes_nothing() {
             "{error}"
         );
     }
-    let store = open(folder.path());
+    let store = open(directory.path());
     let mut log = store.take_log_store().unwrap();
     assert_filled(&store, &mut log).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn directory_cannot_be_opened_twice_concurrently() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = open(folder.path());
-    let error = Store::open(folder.path(), options()).err().unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(directory.path());
+    let error = Store::open(directory.path(), options()).err().unwrap();
     assert!(matches!(error, OpenError::Locked { .. }), "{error}");
     store.close().await.unwrap();
-    open(folder.path());
+    open(directory.path());
 }

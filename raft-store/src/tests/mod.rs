@@ -22,7 +22,7 @@ use openraft::storage::{IOFlushed, RaftLogStorage as _, RaftSnapshotBuilder as _
 use crate::*;
 
 /// The environment variable with a child process's data directory. A test that finds it set acts as the child.
-const CHILD_FOLDER: &str = "MOONCAKE_RAFT_STORE_CHILD_FOLDER";
+const CHILD_DIRECTORY: &str = "MOONCAKE_RAFT_STORE_CHILD_FOLDER";
 const CHILD_MODE: &str = "MOONCAKE_RAFT_STORE_CHILD_MODE";
 
 /// A state machine that depends on every command and on their order.
@@ -191,14 +191,19 @@ async fn assert_filled(store: &Store, log: &mut LogStore) {
 }
 
 /// Starts this test binary again with one test.
-fn child(test: &str, folder: &Path, mode: &str) -> (Child, BufReader<ChildStdout>) {
-    spawn(Process::new(std::env::current_exe().unwrap()), test, folder, mode)
+fn child(test: &str, directory: &Path, mode: &str) -> (Child, BufReader<ChildStdout>) {
+    spawn(
+        Process::new(std::env::current_exe().unwrap()),
+        test,
+        directory,
+        mode,
+    )
 }
 
-fn spawn(mut process: Process, test: &str, folder: &Path, mode: &str) -> (Child, BufReader<ChildStdout>) {
+fn spawn(mut process: Process, test: &str, directory: &Path, mode: &str) -> (Child, BufReader<ChildStdout>) {
     let mut child = process
         .args(["--exact", test, "--nocapture", "--test-threads=1"])
-        .env(CHILD_FOLDER, folder)
+        .env(CHILD_DIRECTORY, directory)
         .env(CHILD_MODE, mode)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -211,13 +216,13 @@ fn spawn(mut process: Process, test: &str, folder: &Path, mode: &str) -> (Child,
 
 /// In a child process, returns its data directory and mode. Otherwise returns `None`.
 fn child_task() -> Option<(std::path::PathBuf, String)> {
-    let folder = std::env::var_os(CHILD_FOLDER)?;
-    Some((folder.into(), std::env::var(CHILD_MODE).unwrap_or_default()))
+    let directory = std::env::var_os(CHILD_DIRECTORY)?;
+    Some((directory.into(), std::env::var(CHILD_MODE).unwrap_or_default()))
 }
 
-/// The contents of the files in `folder` whose names end with `suffix`.
-fn files(folder: &Path, suffix: &str) -> BTreeMap<std::path::PathBuf, Vec<u8>> {
-    std::fs::read_dir(folder)
+/// The contents of the files in `directory` whose names end with `suffix`.
+fn files(directory: &Path, suffix: &str) -> BTreeMap<std::path::PathBuf, Vec<u8>> {
+    std::fs::read_dir(directory)
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.to_string_lossy().ends_with(suffix))
@@ -225,13 +230,13 @@ fn files(folder: &Path, suffix: &str) -> BTreeMap<std::path::PathBuf, Vec<u8>> {
         .collect()
 }
 
-fn copy_folder(from: &Path, to: &Path) {
+fn copy_directory(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap() {
         let path = entry.unwrap().path();
         let target = to.join(path.file_name().unwrap());
         if path.is_dir() {
-            copy_folder(&path, &target);
+            copy_directory(&path, &target);
         } else {
             std::fs::copy(&path, &target).unwrap();
         }

@@ -74,9 +74,9 @@ async fn assert_new_life(path: &Path, index: u64, disk_id: &str) {
 
 #[tokio::test]
 async fn recovery_replaces_the_whole_log_with_a_snapshot_and_changes_the_disk_id() {
-    let folder = tempfile::tempdir().unwrap();
-    let old_disk = lived_in(folder.path()).await;
-    let offline = Offline::open(folder.path()).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let old_disk = lived_in(directory.path()).await;
+    let offline = Offline::open(directory.path()).unwrap();
     assert_eq!(offline.last_log_id(), Some(log_id(3, 20)));
     assert_eq!(offline.vote(), Some(&Vote::new_committed(3, 2)));
     assert_eq!(
@@ -103,9 +103,9 @@ async fn recovery_replaces_the_whole_log_with_a_snapshot_and_changes_the_disk_id
         identity.disk_id, old_disk,
         "whoever knew the old disk refuses this one"
     );
-    assert_new_life(folder.path(), 21, &identity.disk_id).await;
+    assert_new_life(directory.path(), 21, &identity.disk_id).await;
     // The recovered directory can be opened for another recovery.
-    let again = Offline::open(folder.path()).unwrap();
+    let again = Offline::open(directory.path()).unwrap();
     assert_eq!(again.last_log_id(), Some(log_id(RECOVERED_TERM, 21)));
     again
         .entries(|entry| -> Result<(), OpenError> { panic!("{entry:?}") })
@@ -117,27 +117,27 @@ async fn recovery_interrupted_at_any_step_blocks_opening_until_it_is_rerun() {
     // The four cases leave: only the marker; also the new identity; also the snapshot; and everything done except
     // removing the marker.
     for steps in 0..4 {
-        let folder = tempfile::tempdir().unwrap();
-        lived_in(folder.path()).await;
+        let directory = tempfile::tempdir().unwrap();
+        lived_in(directory.path()).await;
         if steps == 0 {
             std::fs::write(
-                folder.path().join("unfinished"),
+                directory.path().join("unfinished"),
                 "`recover --force-new-cluster`\n",
             )
             .unwrap();
         } else {
-            let offline = Offline::open(folder.path()).unwrap();
+            let offline = Offline::open(directory.path()).unwrap();
             assert_eq!(offline.begun(), None);
             crate::offline::cut_off_after(offline, steps, "members 1, 2, 3", |identity| {
                 new_life(21, &identity.disk_id)
             });
         }
-        let why = refused(folder.path());
+        let why = refused(directory.path());
         assert!(
             why.contains("Run it again") && !why.contains("members"),
             "{steps}: {why}"
         );
-        let offline = Offline::open(folder.path()).unwrap();
+        let offline = Offline::open(directory.path()).unwrap();
         // The first run's note survives a second run that is interrupted too and has a different note.
         if steps > 0 {
             assert_eq!(offline.begun(), Some("members 1, 2, 3"), "{steps}");
@@ -148,7 +148,7 @@ async fn recovery_interrupted_at_any_step_blocks_opening_until_it_is_rerun() {
         } else {
             drop(offline);
         }
-        let offline = Offline::open(folder.path()).unwrap();
+        let offline = Offline::open(directory.path()).unwrap();
         let noted = ["", "members 1, 2, 3"][usize::from(steps > 0)];
         assert_eq!(offline.begun(), Some(noted), "{steps}");
         let next = offline.last_log_id().unwrap().index() + 1;
@@ -156,7 +156,7 @@ async fn recovery_interrupted_at_any_step_blocks_opening_until_it_is_rerun() {
         let identity = offline
             .begin_new_life("members 1", |identity| new_life(next, &identity.disk_id))
             .unwrap();
-        assert_new_life(folder.path(), next, &identity.disk_id).await;
+        assert_new_life(directory.path(), next, &identity.disk_id).await;
     }
 }
 
@@ -166,27 +166,27 @@ async fn recovery_refuses_an_empty_directory_and_one_that_is_in_use() {
         Ok(_) => panic!("{} opened", path.display()),
         Err(error) => error.to_string(),
     };
-    let folder = tempfile::tempdir().unwrap();
-    assert!(why(folder.path()).contains("no master has ever run on it"));
+    let directory = tempfile::tempdir().unwrap();
+    assert!(why(directory.path()).contains("no master has ever run on it"));
     assert_eq!(
-        std::fs::read_dir(folder.path()).unwrap().count(),
+        std::fs::read_dir(directory.path()).unwrap().count(),
         0,
         "nothing was made"
     );
-    let running = open(folder.path());
-    assert!(why(folder.path()).contains("another process has it open"));
+    let running = open(directory.path());
+    assert!(why(directory.path()).contains("another process has it open"));
     running.close().await.unwrap();
 }
 
 #[tokio::test]
 async fn restore_creates_a_data_directory_and_never_overwrites_one() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("new");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("new");
     // A dedicated file system has this directory, which must not prevent a restore.
     std::fs::create_dir_all(path.join("lost+found")).unwrap();
-    create_folder(&path, "test-cluster", 1, "disk", &new_life(5, "disk")).unwrap();
+    create_directory(&path, "test-cluster", 1, "disk", &new_life(5, "disk")).unwrap();
     assert_new_life(&path, 5, "disk").await;
-    let again = create_folder(&path, "test-cluster", 1, "disk", &new_life(5, "disk"));
+    let again = create_directory(&path, "test-cluster", 1, "disk", &new_life(5, "disk"));
     assert!(
         again
             .unwrap_err()
@@ -196,17 +196,17 @@ async fn restore_creates_a_data_directory_and_never_overwrites_one() {
     // After an interrupted restore, every operation refuses the directory and gives the remedy.
     std::fs::write(path.join("unfinished"), "`restore`\n").unwrap();
     assert!(refused(&path).contains("Delete the folder"));
-    let again = create_folder(&path, "test-cluster", 1, "disk", &new_life(5, "disk"));
+    let again = create_directory(&path, "test-cluster", 1, "disk", &new_life(5, "disk"));
     assert!(again.unwrap_err().to_string().contains("Delete the folder"));
     assert!(matches!(Offline::open(&path), Err(OpenError::Unfit { .. })));
 }
 
 #[tokio::test]
 async fn open_detects_a_recovery_interrupted_just_before_it_takes_the_lock() {
-    let folder = tempfile::tempdir().unwrap();
-    lived_in(folder.path()).await;
-    let opened = Store::open_between(folder.path(), options(), false, || {
-        let offline = Offline::open(folder.path()).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    lived_in(directory.path()).await;
+    let opened = Store::open_between(directory.path(), options(), false, || {
+        let offline = Offline::open(directory.path()).unwrap();
         crate::offline::cut_off_after(offline, 1, "", |identity| new_life(21, &identity.disk_id));
     });
     assert!(matches!(opened, Err(OpenError::Unfinished { .. })));
@@ -214,16 +214,16 @@ async fn open_detects_a_recovery_interrupted_just_before_it_takes_the_lock() {
 
 #[tokio::test]
 async fn log_end_is_reported_even_if_only_a_snapshot_is_left() {
-    let folder = tempfile::tempdir().unwrap();
-    lived_in(folder.path()).await;
-    let store = open(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    lived_in(directory.path()).await;
+    let store = open(directory.path());
     assert_eq!(store.log_end().last(), Some(log_id(3, 20)));
     store.close().await.unwrap();
-    let offline = Offline::open(folder.path()).unwrap();
+    let offline = Offline::open(directory.path()).unwrap();
     offline
         .begin_new_life("", |identity| new_life(21, &identity.disk_id))
         .unwrap();
-    let store = open(folder.path());
+    let store = open(directory.path());
     assert_eq!(store.log_end().last(), Some(log_id(RECOVERED_TERM, 21)));
     store.close().await.unwrap();
 }

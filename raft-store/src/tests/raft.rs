@@ -59,7 +59,7 @@ impl RaftNetworkFactory<TypeConfig> for Alone {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn single_node_raft_replies_to_every_entry_and_recovers_its_state_after_restarts() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let config = Arc::new(
         Config {
             snapshot_policy: SnapshotPolicy::LogsSinceLast(40),
@@ -72,7 +72,7 @@ async fn single_node_raft_replies_to_every_entry_and_recovers_its_state_after_re
     );
     let mut expected = Chain::default();
     for life in 0..4_u64 {
-        let store = open(folder.path());
+        let store = open(directory.path());
         assert_eq!(store.is_pristine(), life == 0);
         let machine = store.state_machine(Chain::default()).unwrap();
         let reader = machine.reader();
@@ -119,8 +119,8 @@ async fn single_node_raft_replies_to_every_entry_and_recovers_its_state_after_re
         store.close().await.unwrap();
     }
     // Opening removes the partial file of a snapshot that closing interrupted.
-    let store = open(folder.path());
-    assert_eq!(files(&folder.path().join("snapshots"), "").len(), 1);
+    let store = open(directory.path());
+    assert_eq!(files(&directory.path().join("snapshots"), "").len(), 1);
     let mut log = store.take_log_store().unwrap();
     assert!(
         log.get_log_state().await.unwrap().last_purged_log_id.is_some(),

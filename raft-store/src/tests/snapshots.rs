@@ -12,13 +12,13 @@ const STEPS: [Step; 7] = [
     Step::Write,
     Step::SyncFile,
     Step::Rename,
-    Step::SyncFolder,
+    Step::SyncDirectory,
     Step::RemoveOld,
     Step::Done,
 ];
 
-fn open_folder(folder: &Path) -> Snapshots {
-    let snapshots = Snapshots::open(folder).unwrap();
+fn open_directory(directory: &Path) -> Snapshots {
+    let snapshots = Snapshots::open(directory).unwrap();
     snapshots.tidy().unwrap();
     snapshots
 }
@@ -46,8 +46,8 @@ fn assert_holds(snapshots: &Snapshots, index: u64) {
     assert_eq!(read_all(&current.snapshot), (meta(index), state(index)));
 }
 
-fn names(folder: &Path) -> Vec<String> {
-    files(folder, "")
+fn names(directory: &Path) -> Vec<String> {
+    files(directory, "")
         .into_keys()
         .map(|path| path.file_name().unwrap().to_string_lossy().into_owned())
         .collect()
@@ -56,7 +56,7 @@ fn names(folder: &Path) -> Vec<String> {
 /// Receives the snapshot for `index` from another directory, as if over the network.
 fn receive(snapshots: &Snapshots, index: u64) -> SnapshotData {
     let other = tempfile::tempdir().unwrap();
-    let sent = open_folder(other.path())
+    let sent = open_directory(other.path())
         .store(&meta(index), &encoder(state(index)))
         .unwrap()
         .snapshot;
@@ -74,8 +74,8 @@ fn receive(snapshots: &Snapshots, index: u64) -> SnapshotData {
 
 #[test]
 fn snapshot_replacement_performs_its_steps_in_crash_safe_order() {
-    let folder = tempfile::tempdir().unwrap();
-    let snapshots = open_folder(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let snapshots = open_directory(directory.path());
     let seen = Arc::new(Mutex::new(Vec::new()));
     let recorder = Arc::clone(&seen);
     *snapshots.hook.lock() = Some(Box::new(move |step| recorder.lock().push(step)));
@@ -87,12 +87,12 @@ fn snapshot_replacement_performs_its_steps_in_crash_safe_order() {
     snapshots.adopt(&meta(6), &data).unwrap();
     assert_eq!(*seen.lock(), STEPS[2..]);
     assert_holds(&snapshots, 6);
-    assert_eq!(names(folder.path()).len(), 1, "the older one is gone");
+    assert_eq!(names(directory.path()).len(), 1, "the older one is gone");
 }
 
 /// The child process: replaces snapshot 5 with snapshot 9, and aborts at the step that `mode` names.
-fn die_at_a_step(folder: std::path::PathBuf, mode: String) {
-    let snapshots = open_folder(&folder);
+fn die_at_a_step(directory: std::path::PathBuf, mode: String) {
+    let snapshots = open_directory(&directory);
     let (how, step) = mode.split_once(' ').unwrap();
     let step = step.to_owned();
     let received = (how == "adopt").then(|| receive(&snapshots, 9));
@@ -110,18 +110,18 @@ fn die_at_a_step(folder: std::path::PathBuf, mode: String) {
 
 #[test]
 fn a_crash_between_any_two_steps_leaves_the_old_one_or_the_new_one() {
-    if let Some((folder, mode)) = child_task() {
-        return die_at_a_step(folder, mode);
+    if let Some((directory, mode)) = child_task() {
+        return die_at_a_step(directory, mode);
     }
     for (how, steps) in [("store", &STEPS[..]), ("adopt", &STEPS[2..])] {
         for step in steps {
-            let folder = tempfile::tempdir().unwrap();
-            open_folder(folder.path())
+            let directory = tempfile::tempdir().unwrap();
+            open_directory(directory.path())
                 .store(&meta(5), &encoder(state(5)))
                 .unwrap();
             let (mut child, _output) = child(
                 "tests::snapshots::a_crash_between_any_two_steps_leaves_the_old_one_or_the_new_one",
-                folder.path(),
+                directory.path(),
                 &format!("{how} {step:?}"),
             );
             let status = child.wait().unwrap();
@@ -131,25 +131,25 @@ fn a_crash_between_any_two_steps_leaves_the_old_one_or_the_new_one() {
                 "{how} {step:?}: {status}"
             );
 
-            let snapshots = open_folder(folder.path());
-            let renamed = matches!(step, Step::SyncFolder | Step::RemoveOld | Step::Done);
+            let snapshots = open_directory(directory.path());
+            let renamed = matches!(step, Step::SyncDirectory | Step::RemoveOld | Step::Done);
             assert_holds(&snapshots, if renamed { 9 } else { 5 });
             assert_eq!(
-                names(folder.path()).len(),
+                names(directory.path()).len(),
                 1,
                 "{how} {step:?}: nothing else is left after a start"
             );
             // Later snapshots can still be stored.
             snapshots.store(&meta(11), &encoder(state(11))).unwrap();
-            assert_holds(&open_folder(folder.path()), 11);
+            assert_holds(&open_directory(directory.path()), 11);
         }
     }
 }
 
 #[test]
 fn a_built_snapshot_never_replaces_a_newer_received_one() {
-    let folder = tempfile::tempdir().unwrap();
-    let snapshots = open_folder(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let snapshots = open_directory(directory.path());
     let data = receive(&snapshots, 20);
     snapshots.adopt(&meta(20), &data).unwrap();
     assert_eq!(
@@ -161,8 +161,8 @@ fn a_built_snapshot_never_replaces_a_newer_received_one() {
 
 #[test]
 fn snapshot_handle_stays_readable_after_its_file_is_replaced() {
-    let folder = tempfile::tempdir().unwrap();
-    let snapshots = open_folder(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let snapshots = open_directory(directory.path());
     let old = snapshots.store(&meta(1), &encoder(state(1))).unwrap().snapshot;
     let before = old.read_at(0, usize::MAX).unwrap();
     snapshots.store(&meta(2), &encoder(state(2))).unwrap();
@@ -172,9 +172,9 @@ fn snapshot_handle_stays_readable_after_its_file_is_replaced() {
 
 #[test]
 fn received_snapshot_with_wrong_length_or_digest_is_refused_and_removed() {
-    let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let snapshots = open_folder(folder.path());
-    let sent = open_folder(other.path())
+    let (directory, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let snapshots = open_directory(directory.path());
+    let sent = open_directory(other.path())
         .store(&meta(1), &encoder(state(1)))
         .unwrap()
         .snapshot;
@@ -196,7 +196,11 @@ fn received_snapshot_with_wrong_length_or_digest_is_refused_and_removed() {
     assert!(error.to_string().contains("SHA-256"), "{error}");
     assert!(snapshots.receive(MAX_SNAPSHOT_BYTES + 1).is_err());
     drop(snapshots.receive(10).unwrap());
-    assert!(names(folder.path()).is_empty(), "{:?}", names(folder.path()));
+    assert!(
+        names(directory.path()).is_empty(),
+        "{:?}",
+        names(directory.path())
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -228,7 +232,7 @@ async fn installed_snapshot_replaces_the_state_and_survives_a_restart() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_that_the_machine_refuses_is_not_installed() {
     let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let snapshots = open_folder(one.path());
+    let snapshots = open_directory(one.path());
     let alien = snapshots.store(&meta(3), &encoder(Vec::new())).unwrap();
     let store = open(two.path());
     let mut machine = store.state_machine(Chain::default()).unwrap();
@@ -291,8 +295,8 @@ const LONG: std::time::Duration = std::time::Duration::from_secs(10);
 /// openraft requests the snapshot builder from the task that applies entries, so any wait there delays every write.
 #[tokio::test(flavor = "multi_thread")]
 async fn entries_are_applied_while_a_snapshot_is_encoded() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = open(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(directory.path());
     let (go, gate) = std::sync::mpsc::channel();
     let encode: Arc<Gate> = Arc::new(Mutex::new(Some(gate)));
     let machine = Slow {
@@ -334,8 +338,8 @@ async fn entries_are_applied_while_a_snapshot_is_encoded() {
 /// `Raft::shutdown` does not wait for a snapshot that is being built, and the next store may already own the directory.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_builder_that_outlives_its_store_writes_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = open(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(directory.path());
     let mut machine = store.state_machine(Chain::default()).unwrap();
     apply(&mut machine, vec![entry(1, 0)]).await;
     let mut builder = machine.try_create_snapshot_builder(true).await.unwrap();
@@ -344,20 +348,20 @@ async fn a_builder_that_outlives_its_store_writes_nothing() {
     store.close().await.unwrap();
     let error = builder.build_snapshot().await.unwrap_err();
     assert!(error.to_string().contains("closed"), "{error}");
-    assert_eq!(names(&folder.path().join("snapshots")), [""; 0]);
+    assert_eq!(names(&directory.path().join("snapshots")), [""; 0]);
     assert_eq!(fatal.get(), None, "closing is no failure");
 }
 
 /// A follower must keep serving reads while it installs a snapshot.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_old_state_is_read_while_a_snapshot_is_decoded() {
-    let folders = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let sender = open(folders[0].path());
+    let directories = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+    let sender = open(directories[0].path());
     let mut leader = sender.state_machine(Chain::default()).unwrap();
     apply(&mut leader, vec![entry(1, 0), entry(1, 1)]).await;
     let sent = snapshot(&mut leader).await;
 
-    let store = open(folders[1].path());
+    let store = open(directories[1].path());
     let (go, gate) = std::sync::mpsc::channel();
     let machine = Slow {
         decode: Mutex::new(Some(gate)),

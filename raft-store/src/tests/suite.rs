@@ -12,13 +12,13 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachineStore<Chain>, (TempDir, Stor
     async fn build(
         &self,
     ) -> Result<((TempDir, Store), LogStore, StateMachineStore<Chain>), StorageError<TypeConfig>> {
-        let folder = tempfile::tempdir().unwrap();
-        let store = open(folder.path());
+        let directory = tempfile::tempdir().unwrap();
+        let store = open(directory.path());
         let (log, machine) = (
             store.take_log_store().unwrap(),
             store.state_machine(Chain::default()).unwrap(),
         );
-        Ok(((folder, store), log, machine))
+        Ok(((directory, store), log, machine))
     }
 }
 

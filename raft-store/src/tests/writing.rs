@@ -18,8 +18,8 @@ fn big(term: u64, index: u64, size_bytes: usize) -> Entry {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_write_is_synced_except_the_committed_index() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = open(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(directory.path());
     let mut log = store.take_log_store().unwrap();
     let mut before = store.write_counts().syncs;
     let mut synced = |what: &str| {
@@ -59,15 +59,15 @@ async fn every_write_is_synced_except_the_committed_index() {
     assert_eq!(later.syncs, counts.syncs);
     close(store, log).await;
 
-    let store = open(folder.path());
+    let store = open(directory.path());
     let mut log = store.take_log_store().unwrap();
     assert_eq!(log.read_committed().await.unwrap(), Some(log_id(1, 2)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn entries_are_readable_before_they_are_durable_and_from_disk_and_memory_alike() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = open(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(directory.path());
     let mut log = store.take_log_store().unwrap();
     let mut reader = log.get_log_reader().await;
     // Write 30 MiB, which is more than the store keeps in memory.
@@ -114,7 +114,7 @@ async fn entries_are_readable_before_they_are_durable_and_from_disk_and_memory_a
     drop(reader);
     close(store, log).await;
 
-    let store = open(folder.path());
+    let store = open(directory.path());
     let mut log = store.take_log_store().unwrap();
     let mut reader = log.get_log_reader().await;
     assert!(
@@ -125,8 +125,8 @@ async fn entries_are_readable_before_they_are_durable_and_from_disk_and_memory_a
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leaders_stream_ends_when_the_vote_changes() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = open(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(directory.path());
     let mut log = store.take_log_store().unwrap();
     let vote = Vote::new_committed(1, 1);
     log.save_vote(&vote).await.unwrap();
@@ -149,8 +149,8 @@ async fn index_gap_decreasing_term_and_truncation_of_committed_entries_are_refus
         ("an overwrite", entry(2, 9)),
         ("a falling term", entry(1, 10)),
     ] {
-        let folder = tempfile::tempdir().unwrap();
-        let store = open(folder.path());
+        let directory = tempfile::tempdir().unwrap();
+        let store = open(directory.path());
         let mut log = store.take_log_store().unwrap();
         append(&mut log, (0..10).map(|index| entry(2, index)).collect())
             .await
@@ -163,12 +163,12 @@ async fn index_gap_decreasing_term_and_truncation_of_committed_entries_are_refus
         assert!(append(&mut log, vec![entry(2, 10)]).await.is_err());
         drop(log);
         assert!(store.close().await.is_err(), "what is queued cannot be durable");
-        let store = open(folder.path());
+        let store = open(directory.path());
         let mut log = store.take_log_store().unwrap();
         assert_eq!(log.get_log_state().await.unwrap().last_log_id, Some(log_id(2, 9)));
     }
-    let folder = tempfile::tempdir().unwrap();
-    let store = open(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(directory.path());
     let mut log = store.take_log_store().unwrap();
     append(&mut log, (0..10).map(|index| entry(2, index)).collect())
         .await
@@ -186,9 +186,9 @@ async fn index_gap_decreasing_term_and_truncation_of_committed_entries_are_refus
 
 #[tokio::test(flavor = "multi_thread")]
 async fn truncation_purge_and_later_appends_survive_a_restart() {
-    let folder = tempfile::tempdir().unwrap();
-    fill(folder.path()).await;
-    let store = open(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    fill(directory.path()).await;
+    let store = open(directory.path());
     let mut log = store.take_log_store().unwrap();
     log.truncate_after(Some(log_id(2, 24))).await.unwrap();
     append(&mut log, (25..28).map(|index| entry(5, index)).collect())
@@ -196,7 +196,7 @@ async fn truncation_purge_and_later_appends_survive_a_restart() {
         .unwrap();
     log.purge(log_id(2, 15)).await.unwrap();
     close(store, log).await;
-    let store = open(folder.path());
+    let store = open(directory.path());
     let mut log = store.take_log_store().unwrap();
     let state = log.get_log_state().await.unwrap();
     assert_eq!(
@@ -214,8 +214,8 @@ async fn truncation_purge_and_later_appends_survive_a_restart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn readers_see_a_consistent_log_during_concurrent_truncation() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = open(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(directory.path());
     let mut log = store.take_log_store().unwrap();
     let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
     let mut readers = Vec::new();
@@ -263,10 +263,10 @@ async fn readers_see_a_consistent_log_during_concurrent_truncation() {
 
 #[tokio::test]
 async fn dropping_the_last_handle_closes_the_database() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     for index in 0..20 {
         // Fails on RocksDB's lock if the previous round is still closing.
-        let store = open(folder.path());
+        let store = open(directory.path());
         let mut log = store.take_log_store().unwrap();
         assert_eq!(store.log_end().last().map_or(0, |id| id.index() + 1), index);
         let reader = log.get_log_reader().await;
@@ -299,8 +299,8 @@ impl AsyncEngine for HungDisk {
 
 #[tokio::test(start_paused = true)]
 async fn purge_within_the_log_does_not_wait_for_the_disk() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = Store::on_engine(folder.path(), options(), Arc::new(HungDisk)).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let store = Store::on_engine(directory.path(), options(), Arc::new(HungDisk)).unwrap();
     let (mut log, limit) = (store.take_log_store().unwrap(), std::time::Duration::from_secs(1));
     log.append(
         (0..3).map(|index| entry(1, index)),

@@ -90,12 +90,12 @@ impl Pool {
         }
     }
 
-    /// Models are written into `folder`, which the source serves at `url`.
-    pub fn new(cluster: &Cluster, scene: &Scene, history: Arc<History>, folder: &Path, url: &str) -> Self {
+    /// Models are written into `directory`, which the source serves at `url`.
+    pub fn new(cluster: &Cluster, scene: &Scene, history: Arc<History>, directory: &Path, url: &str) -> Self {
         Self {
             scene: scene.clone(),
             history,
-            source: (folder.to_owned(), url.to_owned()),
+            source: (directory.to_owned(), url.to_owned()),
             roots: cluster.roots.clone(),
             members: cluster.nodes.len() - Self::NODES..cluster.nodes.len(),
             state: Mutex::new(State {
@@ -130,16 +130,16 @@ impl Pool {
 
     /// Writes a new model to the source. Each has its own `model_id`, by which downloads are counted.
     fn new_model(&self, prefix: &str, bytes: u64) -> Result<Template> {
-        self.add_model(prefix, |folder| {
-            Model::create(folder, "", &[(FILE, bytes)]).map(drop)
+        self.add_model(prefix, |directory| {
+            Model::create(directory, "", &[(FILE, bytes)]).map(drop)
         })
     }
 
     fn add_model(&self, prefix: &str, write: impl FnOnce(&Path) -> Result<()>) -> Result<Template> {
-        let ((folder, url), models) = (&self.source, &mut self.state.lock().models);
+        let ((directory, url), models) = (&self.source, &mut self.state.lock().models);
         let id = format!("{prefix}-{}", models.len());
-        write(&folder.join(&id))?;
-        let model = Model::existing(&folder.join(&id), &id);
+        write(&directory.join(&id))?;
+        let model = Model::existing(&directory.join(&id), &id);
         let template = Template::of(&model, &format!("{url}/{id}"))?;
         models.insert(id, template.clone());
         Ok(template)

@@ -106,8 +106,9 @@ impl Pool {
                 let weights = earlier
                     .unwrap_or_else(|| Weights::synthetic(MODEL_BYTES as usize))
                     .step(0.02, 2);
-                let model =
-                    self.add_model(&format!("pin-{}", pin.name), |folder| weights.write(folder, 1))?;
+                let model = self.add_model(&format!("pin-{}", pin.name), |directory| {
+                    weights.write(directory, 1)
+                })?;
                 self.state.lock().weights.insert(pin.name, weights);
                 let settings = json!({"selector": {LABEL.0: LABEL.1}, "count": pin.count, "keep": pin.keep});
                 let request = json!({"name": pin.name, "settings": settings, "manifest": model.manifest()});

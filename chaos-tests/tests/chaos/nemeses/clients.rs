@@ -5,7 +5,7 @@ use crate::LONG;
 use anyhow::{Context, Result};
 use mooncake_testbed::{
     Model, Nemesis, Testbed, TestbedOptions,
-    model::{final_folders, journaled_blocks},
+    model::{final_directories, journaled_blocks},
 };
 use mooncake_testing::eventually;
 use serde_json::Value;
@@ -16,7 +16,7 @@ const HELD: u64 = 12 << 20;
 struct Transfer {
     bed: Testbed,
     model: Model,
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
 }
 
 impl Transfer {
@@ -29,15 +29,15 @@ impl Transfer {
             ..Default::default()
         })
         .await?;
-        let folder = tempfile::tempdir()?;
-        let model = Model::create(folder.path(), id, &[("a.bin", 16 << 20)])?;
+        let directory = tempfile::tempdir()?;
+        let model = Model::create(directory.path(), id, &[("a.bin", 16 << 20)])?;
         // The source pauses here until the test releases it, so the transfer stays unfinished however fast the machine
         // is.
-        bed.serve(folder.path()).await?.hold_at(HELD);
+        bed.serve(directory.path()).await?.hold_at(HELD);
         Ok(Self {
             bed,
             model,
-            _folder: folder,
+            _directory: directory,
         })
     }
 
@@ -106,7 +106,7 @@ async fn a_killed_client_is_suspected_and_resumes() -> Result<()> {
     t.arrived(2 << 20).await?;
     let fault = Nemesis::KillClient(1).inject(&mut t.bed).await?;
     t.bed.cluster.wait_node_status(1, "suspected").await?;
-    assert!(final_folders(&t.bed.cluster.roots[1]).is_empty());
+    assert!(final_directories(&t.bed.cluster.roots[1]).is_empty());
     fault.heal(&mut t.bed).await?;
     t.bed.cluster.wait_node_up(1).await?;
     t.finish().await

@@ -80,15 +80,15 @@ async fn two_clients(id: &str, bytes: u64) -> Result<(Testbed, Model, tempfile::
         ..Default::default()
     })
     .await?;
-    let folder = tempfile::tempdir()?;
-    let model = Model::create(folder.path(), id, &[("a.bin", bytes)])?;
-    bed.serve(folder.path()).await?;
-    Ok((bed, model, folder))
+    let directory = tempfile::tempdir()?;
+    let model = Model::create(directory.path(), id, &[("a.bin", bytes)])?;
+    bed.serve(directory.path()).await?;
+    Ok((bed, model, directory))
 }
 
 #[tokio::test]
 async fn power_loss_on_a_client_only_causes_blocks_to_be_fetched_again() -> Result<()> {
-    let (mut bed, model, _folder) = two_clients("power", 12 << 20).await?;
+    let (mut bed, model, _directory) = two_clients("power", 12 << 20).await?;
     bed.source()?.limit_rate(Some(4 << 20));
     let nodes = bed.cluster.nodes.clone();
     let targets: Vec<&str> = nodes.iter().map(String::as_str).collect();
@@ -119,7 +119,7 @@ async fn power_loss_on_a_client_only_causes_blocks_to_be_fetched_again() -> Resu
 
 #[tokio::test]
 async fn client_reports_a_full_disk_and_succeeds_once_it_has_space() -> Result<()> {
-    let (mut bed, model, _folder) = two_clients("full", 6 << 20).await?;
+    let (mut bed, model, _directory) = two_clients("full", 6 << 20).await?;
     let fault = Nemesis::ClientDiskFull(1).inject(&mut bed).await?;
     let nodes = bed.cluster.nodes.clone();
     let targets: Vec<&str> = nodes.iter().map(String::as_str).collect();

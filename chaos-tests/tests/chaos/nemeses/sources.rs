@@ -21,14 +21,14 @@ async fn bed() -> Result<(Testbed, tempfile::TempDir)> {
         ..Default::default()
     })
     .await?;
-    let folder = tempfile::tempdir()?;
-    bed.serve(folder.path()).await?;
-    Ok((bed, folder))
+    let directory = tempfile::tempdir()?;
+    bed.serve(directory.path()).await?;
+    Ok((bed, directory))
 }
 
 /// Creates a new model, and returns a job request for it and the model.
-fn job(bed: &Testbed, folder: &tempfile::TempDir, id: &str, attempts: u64) -> Result<(Value, Model)> {
-    let model = Model::create(&folder.path().join(id), id, &[("a.bin", BYTES)])?;
+fn job(bed: &Testbed, directory: &tempfile::TempDir, id: &str, attempts: u64) -> Result<(Value, Model)> {
+    let model = Model::create(&directory.path().join(id), id, &[("a.bin", BYTES)])?;
     let node = bed.cluster.nodes[0].as_str();
     let base = format!("{}/{id}", bed.source()?.url);
     let mut request = model.request(id, &base, node, &[node])?;
@@ -43,10 +43,10 @@ async fn ends(bed: &mut Testbed, id: &str, status: &str, model: &Model) -> Resul
     if status == "completed" {
         model.assert_equal(placement["local_path"].as_str().context("local_path")?)?;
     } else {
-        let folders = mooncake_testbed::model::final_folders(&bed.cluster.roots[0]);
+        let directories = mooncake_testbed::model::final_directories(&bed.cluster.roots[0]);
         assert!(
-            folders.iter().all(|f| !f.to_string_lossy().contains(id)),
-            "{folders:?}"
+            directories.iter().all(|f| !f.to_string_lossy().contains(id)),
+            "{directories:?}"
         );
     }
     Ok(ended)
@@ -55,13 +55,13 @@ async fn ends(bed: &mut Testbed, id: &str, status: &str, model: &Model) -> Resul
 /// Runs a job for a new model from start to end under one behavior of the source. Returns the job's final status.
 async fn throughout(
     bed: &mut Testbed,
-    folder: &tempfile::TempDir,
+    directory: &tempfile::TempDir,
     behaviour: Behaviour,
     id: &str,
     attempts: u64,
     status: &str,
 ) -> Result<Value> {
-    let (request, model) = job(bed, folder, id, attempts)?;
+    let (request, model) = job(bed, directory, id, attempts)?;
     let fault = Nemesis::Source(behaviour).inject(bed).await?;
     assert_status(bed.cluster.post_job(&request).await?, 201);
     let ended = ends(bed, id, status, &model).await?;
@@ -71,8 +71,8 @@ async fn throughout(
 
 #[tokio::test]
 async fn job_waits_for_a_source_that_fails_temporarily_or_stalls() -> Result<()> {
-    let (mut bed, folder) = bed().await?;
-    let (request, model) = job(&bed, &folder, "out-of-order", 5)?;
+    let (mut bed, directory) = bed().await?;
+    let (request, model) = job(&bed, &directory, "out-of-order", 5)?;
     let fault = Nemesis::Source(Behaviour::ServerError).inject(&mut bed).await?;
     assert_status(bed.cluster.post_job(&request).await?, 201);
     eventually("it was asked", async || Ok(bed.source()?.requests() > 1)).await?;
@@ -81,7 +81,7 @@ async fn job_waits_for_a_source_that_fails_temporarily_or_stalls() -> Result<()>
     ends(&mut bed, "out-of-order", "completed", &model).await?;
 
     bed.source()?.reset_counts();
-    let (request, model) = job(&bed, &folder, "stalls", 5)?;
+    let (request, model) = job(&bed, &directory, "stalls", 5)?;
     let stall = Behaviour::Stall {
         after_bytes: 256 << 10,
     };
@@ -106,9 +106,9 @@ async fn job_waits_for_a_source_that_fails_temporarily_or_stalls() -> Result<()>
 
 #[tokio::test]
 async fn source_that_responds_with_404_fails_the_job_immediately() -> Result<()> {
-    let (mut bed, folder) = bed().await?;
+    let (mut bed, directory) = bed().await?;
     let nothing = Behaviour::NotFound;
-    let ended = throughout(&mut bed, &folder, nothing, "not-there", 5, "failed").await?;
+    let ended = throughout(&mut bed, &directory, nothing, "not-there", 5, "failed").await?;
     let error = bed.cluster.placement(&ended, 0)["last_error"].to_string();
     assert!(error.contains("404"), "{ended:#}");
     assert_eq!(bed.source()?.bytes_served(), 0);
@@ -118,13 +118,13 @@ async fn source_that_responds_with_404_fails_the_job_immediately() -> Result<()>
 
 #[tokio::test]
 async fn interrupted_download_restarts_if_the_source_has_no_range_support() -> Result<()> {
-    let (mut bed, folder) = bed().await?;
+    let (mut bed, directory) = bed().await?;
     let whole = Behaviour::NoRanges;
-    throughout(&mut bed, &folder, whole, "whole", 5, "completed").await?;
+    throughout(&mut bed, &directory, whole, "whole", 5, "completed").await?;
     assert_eq!(bed.source()?.bytes_served(), BYTES, "one body");
 
     bed.source()?.reset_counts();
-    let (request, model) = job(&bed, &folder, "cut", 5)?;
+    let (request, model) = job(&bed, &directory, "cut", 5)?;
     let after_bytes = BYTES / 4;
     let cut = Nemesis::Source(Behaviour::CutWithoutRanges { after_bytes });
     let fault = cut.inject(&mut bed).await?;
@@ -141,11 +141,11 @@ async fn interrupted_download_restarts_if_the_source_has_no_range_support() -> R
 
 #[tokio::test]
 async fn truncated_responses_are_resumed_where_they_ended() -> Result<()> {
-    let (mut bed, folder) = bed().await?;
+    let (mut bed, directory) = bed().await?;
     const BODY: u64 = 3 << 19;
     let short = Behaviour::Short { bytes: BODY };
     // The source truncates every response, and the job still completes.
-    throughout(&mut bed, &folder, short, "short", 5, "completed").await?;
+    throughout(&mut bed, &directory, short, "short", 5, "completed").await?;
     let (requests, again) = (bed.source()?.requests(), bed.source()?.bytes_served_again());
     assert!(requests >= BYTES.div_ceil(BODY), "{requests} requests");
     // After each truncation, the client fetches at most the unfinished block again.
@@ -167,17 +167,17 @@ async fn truncated_responses_are_resumed_where_they_ended() -> Result<()> {
 
 #[tokio::test]
 async fn an_endless_body_is_cut_off() -> Result<()> {
-    let (mut bed, folder) = bed().await?;
+    let (mut bed, directory) = bed().await?;
     let endless = Behaviour::Endless;
-    throughout(&mut bed, &folder, endless, "endless", 1, "failed").await?;
+    throughout(&mut bed, &directory, endless, "endless", 1, "failed").await?;
     bed.finish();
     Ok(())
 }
 
 #[tokio::test]
 async fn an_object_that_changes_half_way_is_never_published() -> Result<()> {
-    let (mut bed, folder) = bed().await?;
-    let (request, model) = job(&bed, &folder, "changes", 1)?;
+    let (mut bed, directory) = bed().await?;
+    let (request, model) = job(&bed, &directory, "changes", 1)?;
     bed.source()?.hold_at(BYTES / 2);
     assert_status(bed.cluster.post_job(&request).await?, 201);
     eventually("some of it came", async || {

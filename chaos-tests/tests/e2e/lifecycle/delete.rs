@@ -6,7 +6,7 @@ use std::{os::unix::fs::symlink, process::Command};
 #[tokio::test]
 async fn deletion_reaches_an_offline_node_after_a_failover_and_frees_the_name() -> Result<()> {
     let mut bed = Bed::staged(ClusterOptions::calm(), &[0, 1, 2]).await?;
-    flip(&bed.model.folder.join("config.json"), 0)?;
+    flip(&bed.model.directory.join("config.json"), 0)?;
     let changed = bed.request("changed", 0, &[0])?;
     let conflict = bed
         .assert_refused("POST", "model-distribution/jobs/", changed, "artifact_conflict")
@@ -23,7 +23,7 @@ async fn deletion_reaches_an_offline_node_after_a_failover_and_frees_the_name() 
             json!({"model": bed.name(), "all": true, "dry_run": true}),
         )
         .await?;
-    assert!(preview["name_freed"] == true && bed.folder(0).exists());
+    assert!(preview["name_freed"] == true && bed.directory(0).exists());
     let delete = json!({"model": bed.name(), "all": true, "generation": preview["generation"]});
     bed.post("models/delete", delete.clone()).await?;
     bed.kill_leader().await?;
@@ -66,7 +66,7 @@ async fn deletion_is_refused_while_a_job_needs_the_copy() -> Result<()> {
     bed.cluster.clients[2].thaw()?;
     bed.completed("waiting").await?;
     bed.wait_pending_deletions(0).await?;
-    assert!(!bed.folder(1).exists());
+    assert!(!bed.directory(1).exists());
     bed.assert_intact(0)
 }
 
@@ -75,10 +75,10 @@ async fn deletion_removes_nothing_outside_the_models_directory() -> Result<()> {
     let mut bed = Bed::staged(ClusterOptions::calm(), &[0, 1, 2]).await?;
     let outside = tempfile::tempdir()?;
     fs::write(outside.path().join("precious"), "data")?;
-    symlink(outside.path(), bed.folder(0).join("link"))?;
-    fs::remove_dir_all(bed.folder(1))?;
-    symlink(outside.path(), bed.folder(1))?;
-    let mount = bed.folder(2).join("mount");
+    symlink(outside.path(), bed.directory(0).join("link"))?;
+    fs::remove_dir_all(bed.directory(1))?;
+    symlink(outside.path(), bed.directory(1))?;
+    let mount = bed.directory(2).join("mount");
     fs::create_dir(&mount)?;
     assert!(
         Command::new("mount")
@@ -102,6 +102,6 @@ async fn deletion_removes_nothing_outside_the_models_directory() -> Result<()> {
     }
     assert!(error.contains("mount point"), "{error}");
     bed.wait_pending_deletions(0).await?;
-    assert!(outside.path().join("precious").exists() && !bed.folder(0).exists());
+    assert!(outside.path().join("precious").exists() && !bed.directory(0).exists());
     Ok(())
 }

@@ -10,13 +10,13 @@ async fn a_job_restores_whatever_happened_to_a_copy() -> Result<()> {
     let mut bed = Bed::staged(ClusterOptions::calm(), &[0, 1]).await?;
     let outside = tempfile::tempdir()?;
     fs::write(outside.path().join("vocab.txt"), "not ours")?;
-    let at = |path: &str| bed.folder(1).join(path);
-    let (folder, weights, config, sub) = (at(""), at("weights.bin"), at("config.json"), at("sub"));
+    let at = |path: &str| bed.directory(1).join(path);
+    let (directory, weights, config, sub) = (at(""), at("weights.bin"), at("config.json"), at("sub"));
     let resize = |bytes| Ok(File::options().write(true).open(&weights)?.set_len(bytes)?);
     type Harm<'a> = (&'static str, u64, &'a (dyn Fn() -> Result<()> + 'a));
     let harms: [Harm<'_>; 9] = [
         ("folder-removed", 4 * MIB + 1100, &|| {
-            Ok(fs::remove_dir_all(&folder)?)
+            Ok(fs::remove_dir_all(&directory)?)
         }),
         ("file-removed", 100, &|| Ok(fs::remove_file(&config)?)),
         ("edited", 100, &|| Ok(fs::write(&config, "{}")?)),
@@ -45,7 +45,7 @@ async fn a_job_restores_whatever_happened_to_a_copy() -> Result<()> {
     assert_eq!(fs::read(outside.path().join("vocab.txt"))?, b"not ours");
 
     // The node reports the old task's success again to a new leader, which must ignore it.
-    fs::remove_dir_all(&folder)?;
+    fs::remove_dir_all(&directory)?;
     bed.kill_leader().await?;
     bed.distribute("after-failover", &[1]).await?;
     bed.assert_intact(1)?;
@@ -56,9 +56,9 @@ async fn a_job_restores_whatever_happened_to_a_copy() -> Result<()> {
 async fn verify_replaces_only_the_damaged_file_across_a_failover() -> Result<()> {
     let mut bed = Bed::staged(ClusterOptions::calm(), &[0, 1]).await?;
     bed.rot(1).await?;
-    let folder = bed.folder(1);
-    fs::write(folder.join("engine.cache"), "kept")?;
-    let inodes = || ["weights.bin", "config.json"].map(|file| folder.join(file).metadata().unwrap().ino());
+    let directory = bed.directory(1);
+    fs::write(directory.join("engine.cache"), "kept")?;
+    let inodes = || ["weights.bin", "config.json"].map(|file| directory.join(file).metadata().unwrap().ino());
     let before = inodes();
 
     bed.cluster.clients[1].freeze()?;
@@ -72,7 +72,7 @@ async fn verify_replaces_only_the_damaged_file_across_a_failover() -> Result<()>
     assert_eq!(fetched_bytes(&bed.cluster, 1).await?, BLOCK_BYTES);
     assert!(inodes()[0] != before[0] && inodes()[1] == before[1]);
     assert_status(bed.call("POST", "models/verify", request).await?, 200);
-    fs::remove_file(folder.join("engine.cache"))?;
+    fs::remove_file(directory.join("engine.cache"))?;
     bed.assert_intact(1)
 }
 
@@ -106,7 +106,7 @@ async fn the_scrub_repairs_in_place_when_the_disk_has_no_room_for_a_copy() -> Re
 #[tokio::test]
 async fn a_copy_that_cannot_be_repaired_stays_in_place_and_is_not_staged() -> Result<()> {
     let mut bed = Bed::staged(ClusterOptions::calm(), &[0]).await?;
-    let source = bed.model.folder.join("weights.bin");
+    let source = bed.model.directory.join("weights.bin");
     bed.rot(0).await?;
     flip(&source, 3 * MIB + 1)?;
     assert_eq!(bed.verify("verify").await?["status"], "failed");
@@ -128,7 +128,7 @@ async fn a_copy_that_cannot_be_repaired_stays_in_place_and_is_not_staged() -> Re
     assert_eq!(ended["status"], "failed");
     let models = bed.cluster.get("/api/v1/models").await?;
     assert_ne!(models["models"][0]["placements"][0]["state"], "staged");
-    assert!(bed.folder(0).join("weights.bin").exists());
+    assert!(bed.directory(0).join("weights.bin").exists());
 
     flip(&source, 3 * MIB + 1)?;
     // An automatic repair that read the wrong source may still be failing.

@@ -24,7 +24,7 @@ async fn start() -> Result<Bed> {
 #[tokio::test]
 async fn targets_come_from_a_selector_or_a_count() -> Result<()> {
     let mut bed = start().await?;
-    let source = bed.model.folder.clone();
+    let source = bed.model.directory.clone();
     let preview = bed
         .post(
             JOBS,
@@ -92,7 +92,7 @@ async fn a_chosen_seed_that_dies_is_replaced() -> Result<()> {
             .as_str()
             .context("a path")?,
     );
-    assert!(fs::read(staged.join("weights.bin"))? == fs::read(bed.model.folder.join("weights.bin"))?);
+    assert!(fs::read(staged.join("weights.bin"))? == fs::read(bed.model.directory.join("weights.bin"))?);
     Ok(())
 }
 
@@ -101,7 +101,7 @@ async fn several_seeds_share_the_download_and_survive_the_death_of_one() -> Resu
     let mut bed = start().await?;
     for (job, victim) in [("extra-seed-dies", 1), ("main-seed-dies", 0)] {
         // Change the content each time, so that nothing is copied locally.
-        flip(&bed.model.folder.join("weights.bin"), victim as u64)?;
+        flip(&bed.model.directory.join("weights.bin"), victim as u64)?;
         bed.model.id = job.into();
         let mut request = bed.request(job, 0, &[0, 1, 2])?;
         request["seeds"] = json!(2);

@@ -67,8 +67,8 @@ async fn eviction_takes_the_least_recently_used_model_that_is_safe_to_take() -> 
     assert!(refused["last_error"].to_string().contains("enable --evict"));
 
     bed.restart_with(1, &["--evict"]).await?;
-    let _open = File::open(bed.folder_of("open", 1).join("config.json"))?;
-    let weights = File::open(bed.folder_of("mapped", 1).join("weights.bin"))?;
+    let _open = File::open(bed.directory_of("open", 1).join("config.json"))?;
+    let weights = File::open(bed.directory_of("mapped", 1).join("weights.bin"))?;
     // SAFETY: `weights` is open, the kernel chooses an unused address, and the mapping is never accessed.
     let mapping = unsafe {
         libc::mmap(
@@ -82,18 +82,18 @@ async fn eviction_takes_the_least_recently_used_model_that_is_safe_to_take() -> 
     };
     assert_ne!(mapping, libc::MAP_FAILED);
     drop(weights);
-    let lease = File::open(bed.folder_of("leased", 1))?;
+    let lease = File::open(bed.directory_of("leased", 1))?;
     lease.lock_shared()?;
-    fs::remove_dir_all(bed.folder_of("lost-elsewhere", 0))?;
+    fs::remove_dir_all(bed.directory_of("lost-elsewhere", 0))?;
     bed.distribute_as("used-again", "again", &[1]).await?;
 
     for (model, victim) in [("new-1", "oldest"), ("new-2", "used-again")] {
-        assert!(bed.folder_of(victim, 1).exists(), "{victim}");
+        assert!(bed.directory_of(victim, 1).exists(), "{victim}");
         assert_eq!(
             bed.distribute_as(model, model, &[1]).await?["status"],
             "completed"
         );
-        assert!(!bed.folder_of(victim, 1).exists(), "{victim}");
+        assert!(!bed.directory_of(victim, 1).exists(), "{victim}");
     }
     let refused = bed.distribute_as("new-3", "new-3", &[1]).await?;
     assert_eq!(refused["status"], "failed");
@@ -102,7 +102,7 @@ async fn eviction_takes_the_least_recently_used_model_that_is_safe_to_take() -> 
         error.contains("last copies") && !error.contains("--evict"),
         "{error}"
     );
-    assert!(protected.iter().all(|model| bed.folder_of(model, 1).exists()));
+    assert!(protected.iter().all(|model| bed.directory_of(model, 1).exists()));
     Ok(())
 }
 
@@ -111,9 +111,9 @@ async fn new_revision_transfers_only_the_files_that_changed() -> Result<()> {
     let files = [("shared.bin", 9 * MIB), ("head.bin", MIB)];
     let mut bed = Bed::start("v1", &files, None).await?;
     bed.distribute("v1", &[0, 1, 2]).await?;
-    flip(&bed.model.folder.join("head.bin"), 0)?;
-    flip(&bed.folder(2).join("shared.bin"), 0)?;
-    bed.model = Model::existing(&bed.model.folder, "v2");
+    flip(&bed.model.directory.join("head.bin"), 0)?;
+    flip(&bed.directory(2).join("shared.bin"), 0)?;
+    bed.model = Model::existing(&bed.model.directory, "v2");
     bed.source.reset_counts();
     let before = fetched_bytes(&bed.cluster, 1).await?;
 

@@ -135,7 +135,7 @@ async fn a_part_of_a_directory_does_not_take_the_name_of_the_whole() -> Result<(
     )?;
     let mut commits = Vec::new();
     for filter in ["", "--include=*.json", "--exclude=m-00002*"] {
-        let source = version.folder.display();
+        let source = version.directory.display();
         let command = format!("distribute {source} --model-id=team/m --to=n0:1 --to=n1:1 --watch {filter}");
         let job = hubs.fleet.json(&command).await?;
         assert_eq!(
@@ -263,7 +263,7 @@ async fn broken_version_moves_neither_the_models_name_nor_a_pin() -> Result<()> 
     }
 
     let local = Version::create(&fleet.sources, "local@r1", &[("model.safetensors", 1)])?;
-    fs::write(local.folder.join("model.safetensors"), cut)?;
+    fs::write(local.directory.join("model.safetensors"), cut)?;
     let manifest = fleet.sources.join("manifest.json");
     fleet
         .ok(&format!("manifest create {local} -o {}", manifest.display()))

@@ -107,7 +107,7 @@ async fn the_cluster_supplies_hub_and_local_models_while_the_hub_is_down() -> Re
 
     for name in ["local@r1", "local@r2"] {
         let version = hubs.fleet.stage(name, &[0]).await?;
-        let expected = fs::read(version.folder.join("weights.bin"))?;
+        let expected = fs::read(version.directory.join("weights.bin"))?;
         eventually("main has moved", async || {
             let body = hubs
                 .get(1, "local/resolve/main/weights.bin")
@@ -175,7 +175,7 @@ async fn a_request_waits_for_a_version_that_a_pin_is_fetching() -> Result<()> {
     let hubs = Hubs::start(1, &["--download-limit=2MiB/s"]).await?;
     let root = &hubs.fleet.cluster.roots[0];
     let is_fetching =
-        async || anyhow::Ok((!mooncake_testbed::model::staging_folders(root).is_empty()).then_some(()));
+        async || anyhow::Ok((!mooncake_testbed::model::staging_directories(root).is_empty()).then_some(()));
     let commit = hubs.push("v1", MODEL);
     hubs.fleet.ok("pin create chat hf://Org/m@v1 --all").await?;
     eventually("the transfer has begun", is_fetching).await?;

@@ -56,8 +56,8 @@ async fn no_source_digest_link_redirect_or_base_leads_to_foreign_bytes() -> Resu
         assert_eq!(status, 400, "{source}: {text}");
     }
 
-    let link = teams.folder("own/link");
-    std::os::unix::fs::symlink(teams.folder("secret/m"), &link)?;
+    let link = teams.directory("own/link");
+    std::os::unix::fs::symlink(teams.directory("secret/m"), &link)?;
     let listed = json!({"source": link, "selector": {}, "model": {"model_id": "own/a"}, "dry_run": true});
     let (status, text) = teams.send(&teams.token, &format!("POST {JOBS}"), &listed).await?;
     assert!(status == 422 && text.contains("leads outside"), "{status} {text}");
@@ -166,12 +166,12 @@ async fn errors_and_queues_do_not_name_what_else_is_on_the_node() -> Result<()> 
 async fn the_scope_still_applies_when_a_sealed_model_is_downloaded_again() -> Result<()> {
     let teams = Teams::start(1, &[""], &[]).await?;
     teams.request("secret/m", &[0])?;
-    let (file, mut body) = (teams.folder("own/m/w.bin"), teams.request("own/m", &[0])?);
+    let (file, mut body) = (teams.directory("own/m/w.bin"), teams.request("own/m", &[0])?);
     body["manifest"]["files"][0]["download_url"] = json!(file);
     body["manifest"]["files"][0]["checksum"] = Value::Null;
     let job = teams.run(&teams.token, &body).await?;
     fs::remove_file(&file)?;
-    std::os::unix::fs::symlink(teams.folder("secret/m/w.bin"), &file)?;
+    std::os::unix::fs::symlink(teams.directory("secret/m/w.bin"), &file)?;
     let copy = job["placements"][0]["local_path"].as_str().context("a path")?;
     fs::remove_file(format!("{copy}/w.bin"))?;
     let verify = json!({"model": model("own/m"), "job_id": "repair"});

@@ -119,7 +119,7 @@ async fn pin_version_shows_its_source_without_secrets_and_only_within_the_scope(
         anyhow::Ok(teams.get(token, &format!("/api/v1/pins/{name}")).await?["versions"][0]["source"].take())
     };
     for (name, team) in [("inside", OWN), ("outside", FOREIGN)] {
-        Model::create(&teams.folder(&format!("{team}/m")), team, &[("w.bin", 1000)])?;
+        Model::create(&teams.directory(&format!("{team}/m")), team, &[("w.bin", 1000)])?;
         let signed = format!("{}?signature=hidden", url(team));
         assert_eq!(apply(name, signed.clone()).await?, "created");
         assert_eq!(apply(name, format!(" {signed}")).await?, "unchanged");
@@ -287,8 +287,8 @@ async fn teams_that_share_a_model_keep_their_own_pins() -> Result<()> {
     assert_status(teams.send(&b, "POST /api/v1/pins", &of_admin).await?, 403);
     teams.ok(&rotated, "POST /api/v1/pins", &update).await?;
 
-    let (file, token_file) = (teams.folder("pins.yaml"), teams.folder("b.token"));
-    let source = teams.folder("own/base");
+    let (file, token_file) = (teams.directory("pins.yaml"), teams.directory("b.token"));
+    let source = teams.directory("own/base");
     std::fs::write(
         &file,
         format!("pins: [{{name: of-b, source: {source:?}, model_id: own/b, all: yes}}]"),

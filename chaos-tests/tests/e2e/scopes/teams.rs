@@ -339,12 +339,12 @@ async fn narrower_or_wider_token_without_a_team_can_manage_another_tokens_pins()
             "push:// in its --sources",
         )
         .await?;
-    let file = teams.folder("pins.yaml");
+    let file = teams.directory("pins.yaml");
     fs::write(
         &file,
         format!(
             "pins: [{{name: chat, source: {:?}, model_id: own/v3, all: yes}}]",
-            teams.folder("own/v3")
+            teams.directory("own/v3")
         ),
     )?;
     let applied = teams
@@ -440,8 +440,8 @@ async fn team_that_uses_a_pushed_version_is_charged_quota_for_it_and_cannot_lose
 #[tokio::test]
 async fn team_cannot_use_a_pin_to_delete_versions_left_by_the_owners_deleted_pin() -> Result<()> {
     let teams = Teams::start(1, &[""], &[]).await?;
-    Model::create(&teams.folder("a"), "a/m", &[("w.bin", 1000)])?;
-    let weights = teams.folder("a").display().to_string();
+    Model::create(&teams.directory("a"), "a/m", &[("w.bin", 1000)])?;
+    let weights = teams.directory("a").display().to_string();
     let (a, b) = (
         teams.issue(&format!("a --team=a --sources={weights}")).await?,
         teams.issue("b --team=b --shared-models=a/*").await?,
@@ -477,7 +477,7 @@ async fn team_cannot_use_a_pin_to_delete_versions_left_by_the_owners_deleted_pin
 #[tokio::test]
 async fn follow_takes_a_new_token_from_its_file() -> Result<()> {
     let teams = Teams::start(1, &[ACCEPTS], &[]).await?;
-    let (file, cluster) = (teams.folder("follow.token"), &teams.fleet.cluster);
+    let (file, cluster) = (teams.directory("follow.token"), &teams.fleet.cluster);
     fs::write(&file, teams.create_token("old", json!({})).await?)?;
     let flags = format!(
         "--node={} --token-file={} --ca-file={}",

@@ -6,7 +6,7 @@ use super::*;
 use crate::bed::staged_bytes;
 use axum::{extract::State, response::Redirect};
 use mooncake_proto::digest::Digest;
-use mooncake_testbed::model::final_folders;
+use mooncake_testbed::model::final_directories;
 use mooncake_testing::eventually;
 use server::{Registry, auth};
 use std::{os::unix::fs::PermissionsExt, sync::Arc};
@@ -108,7 +108,12 @@ async fn registry_source_handles_redirects_wrong_blobs_formats_and_credentials()
     fails(&mut cluster, &renamed, "files of latest").await?;
     registry.behaviour.lock().corrupts = true;
     fails(&mut cluster, &redirected("team/a"), "expected sha256:").await?;
-    assert!(cluster.roots.iter().all(|root| final_folders(root).is_empty()));
+    assert!(
+        cluster
+            .roots
+            .iter()
+            .all(|root| final_directories(root).is_empty())
+    );
     registry.behaviour.lock().corrupts = false;
     distribute(&mut cluster, &redirected("team/a"), model.path()).await?;
     registry.behaviour.lock().ignores_ranges = true;

@@ -5,7 +5,7 @@ use crate::{
     hub::{enable_hubs, engine},
     names::upstream::{REPO, Upstream, respond},
 };
-use mooncake_testbed::{cluster::run_to_end, model::final_folders};
+use mooncake_testbed::{cluster::run_to_end, model::final_directories};
 use mooncake_testing::eventually;
 use std::fs;
 use tempfile::TempDir;
@@ -89,7 +89,7 @@ async fn a_push_needs_a_signature_like_any_source() -> Result<()> {
     fleet
         .fails(&format!("push {stranger} --pin=p --all"), 1, "not a trusted key")
         .await?;
-    assert!(final_folders(&fleet.cluster.roots[0]).is_empty());
+    assert!(final_directories(&fleet.cluster.roots[0]).is_empty());
     let good = signer.model(models.path(), "good", "release").await?;
     fleet
         .ok(&format!("push {good} --pin=p --all --watch"))
@@ -157,7 +157,7 @@ async fn only_signed_models_are_staged_however_the_job_was_made() -> Result<()> 
         let args = ["distribute", source, "--to", &nodes[1..].join(","), "--watch"];
         let (code, _, errors) = cluster.ctl(&[0], &args).await?;
         assert!(code != 0 && errors.contains(bad[0].1), "{code} {errors}");
-        assert!(final_folders(&roots[0]).is_empty());
+        assert!(final_directories(&roots[0]).is_empty());
     }
     cluster
         .operate(&["pin", "create", "p", &bad[2].0, "--to", &nodes[1]])
@@ -167,7 +167,7 @@ async fn only_signed_models_are_staged_however_the_job_was_made() -> Result<()> 
         Ok((pin.contains("does not cover") && !pin.contains("failure 1")).then_some(()))
     })
     .await?;
-    assert!(final_folders(&roots[0]).is_empty());
+    assert!(final_directories(&roots[0]).is_empty());
     mock.lock().put("bad", bad[4].0.as_ref())?;
     let preview = cluster
         .operate(&["distribute", "s3://b/bad", "--all", "--dry-run"])
@@ -226,7 +226,7 @@ async fn only_signed_models_are_staged_however_the_job_was_made() -> Result<()> 
         "is not trusted for",
     )
     .await?;
-    assert!(roots[1..].iter().all(|root| final_folders(root).is_empty()));
+    assert!(roots[1..].iter().all(|root| final_directories(root).is_empty()));
 
     for (dir, prefix, key) in [(&good, "good", "release"), (&team, "team/m", "team")] {
         let (code, output, errors) = signer.verify(dir, key).await?;

@@ -219,15 +219,15 @@ async fn measure(arguments: &Arguments) -> Result<bool> {
         }
         return Ok(holds);
     }
-    let folder = tempfile::Builder::new().prefix("mooncake-model-").tempdir()?;
-    let [model, base] = ["model", "base"].map(|name| folder.path().join(name));
+    let directory = tempfile::Builder::new().prefix("mooncake-model-").tempdir()?;
+    let [model, base] = ["model", "base"].map(|name| directory.path().join(name));
     let setup = arguments.setup(arguments.weights.prepare(&model, &base)?);
     setup.check()?;
     let path = std::env::var_os("PATH").context("there is no PATH")?;
     let path: Vec<PathBuf> = std::env::split_paths(&path).collect();
     tools_are_there(&setup.peers, path.iter().map(PathBuf::as_path))?;
     process::build_product()?;
-    let disk_bytes_per_s = disk_rate(folder.path(), setup.size_bytes)?;
+    let disk_bytes_per_s = disk_rate(directory.path(), setup.size_bytes)?;
     let memory = match arguments.folders {
         Folders::Auto => setup.wants_memory(disk_bytes_per_s),
         Folders::Disk => false,
@@ -250,9 +250,9 @@ async fn measure(arguments: &Arguments) -> Result<bool> {
     let report = Arc::new(Mutex::new(report));
     let json = arguments.json;
     print_if_interrupted({
-        let (report, folder) = (Arc::clone(&report), folder.path().to_owned());
+        let (report, directory) = (Arc::clone(&report), directory.path().to_owned());
         move || {
-            let _ = std::fs::remove_dir_all(folder);
+            let _ = std::fs::remove_dir_all(directory);
             print(&report.lock(), json);
         }
     });
@@ -265,7 +265,7 @@ async fn measure(arguments: &Arguments) -> Result<bool> {
 
 async fn all(
     setup: Setup,
-    folder: &Path,
+    directory: &Path,
     memory: bool,
     direct_io: DirectIo,
     report: &Mutex<Report>,
@@ -276,7 +276,7 @@ async fn all(
     let bar = ProgressBar::new(steps as u64).with_style(style);
     bar.enable_steady_tick(Duration::from_secs(1));
     bar.set_message("making the file");
-    let benchmark = Benchmark::prepare(setup, folder, memory)?.with_direct_io(direct_io);
+    let benchmark = Benchmark::prepare(setup, directory, memory)?.with_direct_io(direct_io);
     for round in &rounds {
         bar.set_message(format!(
             "run {}, followers {}: testbed and plain stream",

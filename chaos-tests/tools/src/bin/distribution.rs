@@ -66,17 +66,17 @@ async fn measure(arguments: &Arguments) -> Result<bool> {
         clients: arguments.clients.into(),
         link_bits_per_s: arguments.link,
     };
-    let folder = tempfile::Builder::new().prefix("mooncake-model-").tempdir()?;
+    let directory = tempfile::Builder::new().prefix("mooncake-model-").tempdir()?;
     let results = Arc::new(Mutex::new(Results::default()));
     let json = arguments.json;
     print_if_interrupted({
-        let (results, folder) = (Arc::clone(&results), folder.path().to_owned());
+        let (results, directory) = (Arc::clone(&results), directory.path().to_owned());
         move || {
-            let _ = std::fs::remove_dir_all(folder);
+            let _ = std::fs::remove_dir_all(directory);
             print(&results.lock(), &setup, json);
         }
     });
-    let done = all(arguments, &setup, folder.path(), &results).await;
+    let done = all(arguments, &setup, directory.path(), &results).await;
     let results = results.lock();
     print(&results, &setup, json);
     done?;
@@ -86,10 +86,10 @@ async fn measure(arguments: &Arguments) -> Result<bool> {
 async fn all(
     arguments: &Arguments,
     setup: &Setup,
-    folder: &std::path::Path,
+    directory: &std::path::Path,
     results: &Mutex<Results>,
 ) -> Result<()> {
-    let prepared = prepare(folder, setup)?;
+    let prepared = prepare(directory, setup)?;
     let total = setup.size_bytes * setup.clients as u64;
     for pair in 1..=arguments.pairs {
         for kill_every in [None, Some(arguments.kill_every)] {

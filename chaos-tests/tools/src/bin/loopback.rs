@@ -207,14 +207,14 @@ fn measure(arguments: &Arguments) -> Result<bool> {
         streams,
         memory: arguments.memory,
     };
-    let folder = tempfile::Builder::new().prefix("mooncake-model-").tempdir()?;
+    let directory = tempfile::Builder::new().prefix("mooncake-model-").tempdir()?;
     let report = Report::new(setup.clone(), arguments.runs).with_options(options.clone());
     let report = Arc::new(Mutex::new(report));
     let json = arguments.json;
     print_if_interrupted({
-        let (report, folder) = (Arc::clone(&report), folder.path().to_owned());
+        let (report, directory) = (Arc::clone(&report), directory.path().to_owned());
         move || {
-            let _ = std::fs::remove_dir_all(folder);
+            let _ = std::fs::remove_dir_all(directory);
             print(&report.lock(), json);
         }
     });
@@ -222,7 +222,7 @@ fn measure(arguments: &Arguments) -> Result<bool> {
     mooncake_chaos::warm_memory(2 * setup.size_bytes * (setup.chunks.len() as u64 + 2))?;
     let runtime = tokio::runtime::Runtime::new()?;
     let loopback =
-        Loopback::prepare_shards(setup, arguments.files, folder.path(), store)?.with_options(options);
+        Loopback::prepare_shards(setup, arguments.files, directory.path(), store)?.with_options(options);
     let done = runtime.block_on(all(arguments.runs, &loopback, &report));
     let report = report.lock();
     print(&report, json);

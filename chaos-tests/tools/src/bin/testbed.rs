@@ -124,7 +124,7 @@ async fn up(up: Up) -> Result<()> {
     let setup = |bed: &mut Testbed| if up.secure { bed.cluster.secure() } else { Ok(()) };
     let mut bed = Testbed::start_with(options, setup).await?;
     let source = match &up.serve {
-        Some(folder) => Some(bed.serve(folder).await?.url.clone()),
+        Some(directory) => Some(bed.serve(directory).await?.url.clone()),
         None => None,
     };
     let description = describe(&bed, source);

@@ -83,7 +83,7 @@ struct Bed {
     source: HttpSource,
     /// The source directory, with one subdirectory per model. The models' contents differ, because nodes would
     /// otherwise copy the files locally.
-    folder: PathBuf,
+    directory: PathBuf,
     /// Unless this is set, the processes' logs are printed on drop.
     has_passed: bool,
 }
@@ -111,15 +111,15 @@ impl Bed {
     /// Prepares a cluster of the old binaries without starting it. Uses only options that every release has.
     async fn prepare(old: &Path, options: ClusterOptions) -> Result<Self> {
         let mut cluster = Cluster::prepare(&options)?;
-        let folder = cluster.dir().join("source");
-        fs::create_dir(&folder)?;
-        let source = HttpSource::start(&folder).await?;
+        let directory = cluster.dir().join("source");
+        fs::create_dir(&directory)?;
+        let source = HttpSource::start(&directory).await?;
         for master in &mut cluster.masters {
             master.set_program(old.join(MASTER));
         }
         for client in &mut cluster.clients {
             client.set_program(old.join(CLIENT));
-            let allowed = [source.url.clone(), folder.display().to_string()];
+            let allowed = [source.url.clone(), directory.display().to_string()];
             client
                 .args_mut()
                 .extend(allowed.map(|prefix| format!("--allow-source={prefix}")));
@@ -127,7 +127,7 @@ impl Bed {
         Ok(Self {
             cluster,
             source,
-            folder,
+            directory,
             has_passed: false,
         })
     }
@@ -176,16 +176,16 @@ impl Bed {
 
     fn request(&self, job: &str, model: &str, base: &str, seed: usize) -> Result<Value> {
         let nodes: Vec<_> = self.cluster.nodes.iter().map(String::as_str).collect();
-        let folder = self.folder.join(model);
-        if !folder.exists() {
-            Model::create(&folder, model, &[(WEIGHTS, 8 * BLOCK_BYTES)])?;
+        let directory = self.directory.join(model);
+        if !directory.exists() {
+            Model::create(&directory, model, &[(WEIGHTS, 8 * BLOCK_BYTES)])?;
         }
-        Model::existing(&folder, model).request(job, &format!("{base}/{model}"), nodes[seed], &nodes)
+        Model::existing(&directory, model).request(job, &format!("{base}/{model}"), nodes[seed], &nodes)
     }
 
     /// Completes a job that reads the source directory, and compares the copies.
     async fn distribute(&mut self, job: &str, model: &str, seed: usize) -> Result<()> {
-        let request = self.request(job, model, &self.folder.to_string_lossy(), seed)?;
+        let request = self.request(job, model, &self.directory.to_string_lossy(), seed)?;
         self.cluster.complete(&request, DEADLINE).await?;
         self.compare_copies(model)
     }
@@ -193,10 +193,10 @@ impl Bed {
     /// Distributes the next revision of a model that upgraded nodes compress, and send as deltas.
     async fn send_weights(&mut self, revision: &str, weights: &Weights, seed: usize) -> Result<()> {
         let (job, nodes) = (format!("weights-{revision}"), self.cluster.nodes.clone());
-        let model = Model::existing(&self.folder.join(&job), "weights");
-        weights.write(&model.folder, 1)?;
+        let model = Model::existing(&self.directory.join(&job), "weights");
+        weights.write(&model.directory, 1)?;
         let prepared = Prepared::of(model.clone())?.revised(revision);
-        let request = prepared.request(&job, &model.folder.to_string_lossy(), &nodes[seed], &nodes)?;
+        let request = prepared.request(&job, &model.directory.to_string_lossy(), &nodes[seed], &nodes)?;
         self.cluster.complete(&request, DEADLINE).await?;
         let copy = |root: &PathBuf| format!("{}/test/weights/{revision}/bin", root.display());
         self.cluster
@@ -230,7 +230,7 @@ impl Bed {
     }
 
     fn compare_copies(&self, id: &str) -> Result<()> {
-        let model = Model::existing(&self.folder.join(id), id);
+        let model = Model::existing(&self.directory.join(id), id);
         self.copies(id)
             .iter()
             .try_for_each(|copy| model.assert_equal(&copy.to_string_lossy()))
@@ -259,14 +259,17 @@ impl Bed {
 
     /// Creates or updates the pin with the revision `v{number}`, and waits until the first `nodes` nodes link to it.
     async fn pin(&self, binaries: &Path, number: u8, nodes: usize) -> Result<()> {
-        let folder = self.folder.join(format!("{PIN}-v{number}"));
-        fs::create_dir(&folder)?;
-        fs::write(folder.join(WEIGHTS), vec![100 + number; 2 * BLOCK_BYTES as usize])?;
+        let directory = self.directory.join(format!("{PIN}-v{number}"));
+        fs::create_dir(&directory)?;
+        fs::write(
+            directory.join(WEIGHTS),
+            vec![100 + number; 2 * BLOCK_BYTES as usize],
+        )?;
         let args = [
             "pin",
             if number == 1 { "create" } else { "update" },
             PIN,
-            &format!("file://{}", folder.display()),
+            &format!("file://{}", directory.display()),
             &format!("--model-id={PIN}"),
             &format!("--revision=v{number}"),
             &format!("--to={}", self.cluster.nodes[..nodes].join(",")),
@@ -279,7 +282,7 @@ impl Bed {
     }
 
     async fn wait_links(&self, number: u8, nodes: usize) -> Result<()> {
-        let model = Model::existing(&self.folder.join(format!("{PIN}-v{number}")), PIN);
+        let model = Model::existing(&self.directory.join(format!("{PIN}-v{number}")), PIN);
         let is_linked = |root: &PathBuf| {
             let link = format!("{}/pins/{PIN}/current", root.display());
             model.assert_equal(&link).is_ok()
@@ -319,7 +322,7 @@ impl Bed {
     }
 
     fn create_scoped_token(&self, binaries: &Path) -> Result<()> {
-        let sources = format!("--sources={}", self.folder.display());
+        let sources = format!("--sources={}", self.directory.display());
         let args = [
             "token",
             "create",
@@ -392,9 +395,9 @@ impl Bed {
     /// A request for each route that creates a job in the old release. The files are not in the order of their paths.
     fn requests_to_resend(&self) -> Result<Vec<(String, Value)>> {
         const JOBS: &str = "model-distribution/jobs";
-        let folder = self.folder.join("resent");
-        Model::create(&folder, "resent", &[("a.bin", 10), ("b.bin", 20)])?;
-        let mut job = self.request("resent", "resent", &self.folder.to_string_lossy(), 0)?;
+        let directory = self.directory.join("resent");
+        Model::create(&directory, "resent", &[("a.bin", 10), ("b.bin", 20)])?;
+        let mut job = self.request("resent", "resent", &self.directory.to_string_lossy(), 0)?;
         job["manifest"]["files"]
             .as_array_mut()
             .context("no files")?
@@ -413,7 +416,7 @@ impl Bed {
             (JOBS.into(), doomed),
             (
                 JOBS.into(),
-                json!({"job_id": "listed", "source": folder, "count": 1}),
+                json!({"job_id": "listed", "source": directory, "count": 1}),
             ),
             (format!("{JOBS}/doomed/retry"), json!({"job_id": "retried"})),
             (
@@ -703,7 +706,7 @@ async fn roll_without_tokens(old: &Path) -> Result<()> {
     })
     .await?;
     let model = Model::create(&bed.dir().join("model"), "m", &[(WEIGHTS, BLOCK_BYTES)])?;
-    let source = bed.serve(&model.folder).await?.url.clone();
+    let source = bed.serve(&model.directory).await?.url.clone();
     let (http, node) = (bed.cluster.http.clone(), bed.cluster.nodes[0].clone());
     let jobs = format!("{}/api/v1/model-distribution/jobs", bed.url());
     let is_done = std::cell::Cell::new(false);
@@ -794,8 +797,8 @@ async fn write_fixture(old: &Path, archive: &str) -> Result<()> {
         let content: Vec<_> = (0..4 * BLOCK_BYTES)
             .map(|at| (first + at / BLOCK_BYTES) as u8)
             .collect();
-        fs::create_dir(bed.folder.join(id))?;
-        fs::write(bed.folder.join(id).join(WEIGHTS), content)?;
+        fs::create_dir(bed.directory.join(id))?;
+        fs::write(bed.directory.join(id).join(WEIGHTS), content)?;
     }
     bed.distribute("staged", "staged", 0).await?;
     bed.create_tokens(old).await?;
@@ -805,9 +808,9 @@ async fn write_fixture(old: &Path, archive: &str) -> Result<()> {
     bed.create_scoped_token(old)?;
     bed.ctl(old, &["nodes", "label", &bed.cluster.nodes[0], "pool=a"])?;
     bed.refuse("team-refused", 0).await?;
-    let model = Model::create(&bed.folder.join("listed"), "listed", &[("config.json", 9)])?;
+    let model = Model::create(&bed.directory.join("listed"), "listed", &[("config.json", 9)])?;
     let request =
-        json!({"job_id": "listed", "source": model.folder, "selector": {"pool": "a"}, "weights": "auto"});
+        json!({"job_id": "listed", "source": model.directory, "selector": {"pool": "a"}, "weights": "auto"});
     bed.cluster.complete(&request, DEADLINE).await?;
     fs::write(bed.cluster.dir().join("listed.json"), request.to_string())?;
     bed.ctl(
@@ -824,11 +827,11 @@ async fn write_fixture(old: &Path, archive: &str) -> Result<()> {
     bed.ctl(old, &["team", "quota", "lab", "123456"])?;
     for (step, flag) in [(1, "--all"), (2, "--hold")] {
         let model = Model::create(
-            &bed.folder.join(format!("trained-{step}")),
+            &bed.directory.join(format!("trained-{step}")),
             "trained",
             &[("w.dat", 99)],
         )?;
-        let (path, step) = (model.folder.to_string_lossy(), format!("--step={step}"));
+        let (path, step) = (model.directory.to_string_lossy(), format!("--step={step}"));
         let args = [
             "push",
             &path,

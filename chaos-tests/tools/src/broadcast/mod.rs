@@ -100,7 +100,7 @@ pub struct Benchmark {
     /// The same model's earlier revision.
     base: Option<Prepared>,
     torrent: Option<Torrent>,
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 /// The raw result of a delivery: when each client had the file, the path of its copy, and the traffic on each link.
@@ -114,20 +114,20 @@ struct Carried {
 }
 
 impl Benchmark {
-    /// Creates the model in `folder`, which the seed reads in every round. With `memory`, the nodes keep their stores
+    /// Creates the model in `directory`, which the seed reads in every round. With `memory`, the nodes keep their stores
     /// in memory.
-    pub fn prepare(setup: Setup, folder: &Path, memory: bool) -> Result<Self> {
+    pub fn prepare(setup: Setup, directory: &Path, memory: bool) -> Result<Self> {
         setup.check()?;
         let layout = setup.layout();
         let files: Vec<_> = layout.iter().map(|(name, size)| (name.as_str(), *size)).collect();
         let model = match setup.weights {
-            Some(_) => Model::existing(folder, "broadcast"),
-            None => Model::create(folder, "broadcast", &files)?,
+            Some(_) => Model::existing(directory, "broadcast"),
+            None => Model::create(directory, "broadcast", &files)?,
         };
         let base = setup
             .base()
             .map(|base| Prepared::of(Model::existing(base, "broadcast")));
-        let file = folder.join(files[0].0);
+        let file = directory.join(files[0].0);
         // Sync now, so that the model is not written back to the disk during a measurement.
         rustix::fs::syncfs(File::open(&file)?)?;
         let torrent = match setup.peers.contains(&Peer::Aria2) {
@@ -141,7 +141,7 @@ impl Benchmark {
             prepared: Prepared::of(model)?,
             base: base.transpose()?.map(|base| base.revised("r0")),
             torrent,
-            folder: folder.to_owned(),
+            directory: directory.to_owned(),
         })
     }
 
@@ -168,7 +168,7 @@ impl Benchmark {
             allow_sources: setup
                 .base()
                 .into_iter()
-                .chain([&*self.folder])
+                .chain([&*self.directory])
                 .map(|dir| dir.display().to_string())
                 .collect(),
             client_args: vec![format!("--compression={}", setup.compression)],
@@ -225,7 +225,7 @@ impl Benchmark {
     async fn bound(&self, bed: &mut Testbed) -> Result<Duration> {
         let size = self.setup.size_bytes;
         if let Some(limit) = self.setup.source_bits_per_s {
-            let source = bed.serve(&self.folder).await?;
+            let source = bed.serve(&self.directory).await?;
             let base = source.url.clone();
             if self.setup.source_per_node {
                 bed.network
@@ -260,7 +260,7 @@ impl Benchmark {
             }
             Subject::Peer(peer) => peer,
         };
-        let file = self.folder.join(&self.setup.layout()[0].0);
+        let file = self.directory.join(&self.setup.layout()[0].0);
         let delivery = Delivery {
             file: &file,
             is_weights: self.setup.weights.is_some(),
@@ -316,7 +316,7 @@ impl Benchmark {
     /// Fails unless every copy is identical to the source.
     async fn compare(&self, carried: &Carried) -> Result<()> {
         for (_, copy) in carried.at.values() {
-            let (source, copy, layout) = (self.folder.clone(), copy.clone(), self.setup.layout());
+            let (source, copy, layout) = (self.directory.clone(), copy.clone(), self.setup.layout());
             let compare = move || match copy.is_dir() {
                 true => layout
                     .iter()
@@ -380,8 +380,8 @@ mod tests {
 
     #[test]
     fn comparison_fails_for_truncated_modified_or_missing_copy() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = |name| folder.path().join(name);
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name| directory.path().join(name);
         let mut bytes = vec![1; (1 << 20) + 7];
         std::fs::write(path("a"), &bytes).unwrap();
         std::fs::write(path("b"), &bytes).unwrap();

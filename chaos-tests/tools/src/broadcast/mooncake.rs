@@ -29,7 +29,7 @@ pub(super) async fn run(
     let setup = &benchmark.setup;
     let base = match setup.source_bits_per_s {
         Some(_) => bed.source()?.url.clone(),
-        None => format!("file://{}", benchmark.folder.display()),
+        None => format!("file://{}", benchmark.directory.display()),
     };
     let prepared = benchmark.prepared.in_chunks_of(round.chunk_bytes)?;
     let nodes = bed.cluster.nodes.clone();
@@ -169,8 +169,8 @@ impl Watch {
                         placement["checksum_verified"] == true,
                         "client {client} says staged and has not checked every byte"
                     );
-                    let folder = placement["local_path"].as_str().context("staged nowhere")?;
-                    self.at.entry(client).or_insert((now, folder.into()));
+                    let directory = placement["local_path"].as_str().context("staged nowhere")?;
+                    self.at.entry(client).or_insert((now, directory.into()));
                 }
                 Some("failed") => bail!("client {client} failed: {}", placement["last_error"]),
                 _ => {}

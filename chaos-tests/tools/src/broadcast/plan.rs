@@ -74,7 +74,7 @@ pub fn tools_are_there<'a>(peers: &[Peer], path: impl IntoIterator<Item = &'a Pa
             let found = path
                 .clone()
                 .into_iter()
-                .any(|folder| folder.join(program).is_file());
+                .any(|directory| directory.join(program).is_file());
             let others: Vec<_> = peers.iter().filter(|p| *p != peer).map(|p| p.flag()).collect();
             let others = if others.is_empty() {
                 "none".to_owned()
@@ -428,9 +428,9 @@ mod tests {
 
     #[test]
     fn missing_tool_error_names_its_package_and_how_to_skip_it() {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("aria2c"), "").unwrap();
-        let path = [folder.path()];
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::write(directory.path().join("aria2c"), "").unwrap();
+        let path = [directory.path()];
         tools_are_there(&[Peer::Aria2], path).unwrap();
         let error = tools_are_there(&[Peer::Aria2, Peer::Socat], path).unwrap_err();
         let error = error.to_string();

@@ -126,7 +126,7 @@ impl Pool<'_> {
             self.label(client, "pool=gpu").await?;
         }
         for pin in &pins {
-            let source = self.model(pin)?.folder.display().to_string();
+            let source = self.model(pin)?.directory.display().to_string();
             self.ctl(&["pin", "create", pin, &source, "--selector=pool=gpu"])
                 .await?;
         }

@@ -84,10 +84,10 @@ pub async fn download(bed: &mut Testbed, to: &str, url: String, bytes: u64) -> R
     task.await?
 }
 
-/// Measures the write rate, in bytes per second, of the disk that holds `folder`, including the final sync.
-pub fn disk_rate(folder: &Path, bytes: u64) -> Result<f64> {
+/// Measures the write rate, in bytes per second, of the disk that holds `directory`, including the final sync.
+pub fn disk_rate(directory: &Path, bytes: u64) -> Result<f64> {
     let bytes = bytes.min(MOST_DISK_BYTES);
-    let path = folder.join("disk-rate.bin");
+    let path = directory.join("disk-rate.bin");
     let mut file = File::create(&path)?;
     let buffer = vec![0x5a; 1 << 20];
     let began = Instant::now();

@@ -33,7 +33,7 @@ pub struct Mooncake {
     body: Value,
     /// The number of the current series of writes, which makes its job ids unique.
     series: u32,
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl Mooncake {
@@ -55,9 +55,9 @@ impl Mooncake {
     async fn launch(nodes: usize, event: Option<Event>) -> Result<Self> {
         let mut bed = testbed(3, nodes, Some(BalancerKind::HaProxy), event).await?;
         // Keep the models in the run's directory, so that they are always removed with it.
-        let folder = bed.dir().join("models");
-        let model = Model::create(&folder, "failover", &[("weights.bin", 4096)])?;
-        let source = bed.serve(&folder).await?.url.clone();
+        let directory = bed.dir().join("models");
+        let model = Model::create(&directory, "failover", &[("weights.bin", 4096)])?;
+        let source = bed.serve(&directory).await?.url.clone();
         let node = bed.cluster.nodes[0].clone();
         let body = model.request("first", &source, &node, &[&node])?;
         bed.cluster.complete(&body, JOB).await?;
@@ -65,7 +65,7 @@ impl Mooncake {
             bed,
             body,
             series: 0,
-            folder,
+            directory,
         })
     }
 
@@ -208,13 +208,13 @@ impl Mooncake {
     /// Builds a job request for a new 4 KiB model. `id` is the id of both the job and the model.
     fn new_model(&self, id: &str) -> Result<Value> {
         let node = &self.bed.cluster.nodes[0];
-        let model = Model::create(&self.folder.join(id), id, &[("weights.bin", 4096)])?;
+        let model = Model::create(&self.directory.join(id), id, &[("weights.bin", 4096)])?;
         model.request(id, &format!("{}/{id}", self.bed.source()?.url), node, &[node])
     }
 
     /// Creates a job that stays unfinished, because its source is limited to 1 KiB/s. Returns its id.
     pub async fn unfinished_job(&mut self) -> Result<String> {
-        let model = Model::create(&self.folder, "unfinished", &[("weights.bin", 8 << 20)])?;
+        let model = Model::create(&self.directory, "unfinished", &[("weights.bin", 8 << 20)])?;
         let source = self.bed.source()?;
         source.limit_rate(Some(1 << 10));
         let node = self.bed.cluster.nodes[0].clone();

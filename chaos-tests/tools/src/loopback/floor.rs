@@ -295,8 +295,8 @@ mod tests {
     }
 
     fn copy(size: u64, direct: bool, cipher: bool) {
-        let folder = tempfile::tempdir().unwrap();
-        let (from, to) = (folder.path().join("from"), folder.path().join("to"));
+        let directory = tempfile::tempdir().unwrap();
+        let (from, to) = (directory.path().join("from"), directory.path().join("to"));
         let bytes: Vec<u8> = (0..size).map(|i| (i % 251) as u8).collect();
         std::fs::write(&from, &bytes).unwrap();
         let address = crate::cluster::loopback().parse().unwrap();

@@ -107,34 +107,39 @@ pub struct Loopback {
     options: Options,
     /// One model for each chunk size. Their contents differ, because the receiver would otherwise reuse its own copy.
     prepared: BTreeMap<u64, Prepared>,
-    folder: PathBuf,
+    directory: PathBuf,
     /// A Python interpreter that has Mooncake Store installed.
     store: Option<PathBuf>,
 }
 
 impl Loopback {
-    /// Creates the models in `folder`. If `store` names a Python interpreter with Mooncake Store, that is measured too.
-    pub fn prepare(setup: Setup, folder: &Path, store: Option<PathBuf>) -> Result<Self> {
-        Self::prepare_shards(setup, 1, folder, store)
+    /// Creates the models in `directory`. If `store` names a Python interpreter with Mooncake Store, that is measured too.
+    pub fn prepare(setup: Setup, directory: &Path, store: Option<PathBuf>) -> Result<Self> {
+        Self::prepare_shards(setup, 1, directory, store)
     }
 
     /// Like [`Self::prepare`], for a model of `shards` files. The floor always transfers a single file.
-    pub fn prepare_shards(setup: Setup, shards: u64, folder: &Path, store: Option<PathBuf>) -> Result<Self> {
+    pub fn prepare_shards(
+        setup: Setup,
+        shards: u64,
+        directory: &Path,
+        store: Option<PathBuf>,
+    ) -> Result<Self> {
         let mut prepared = BTreeMap::new();
         for &chunk_bytes in &setup.chunks {
-            let folder = folder.join(chunk_bytes.to_string());
+            let directory = directory.join(chunk_bytes.to_string());
             let names = Vec::from_iter((0..shards).map(|index| format!("{index}.bin")));
             let size = |index: u64| (setup.size_bytes + index) / shards;
             let files = Vec::from_iter(names.iter().map(String::as_str).zip((0..).map(size)));
-            let model = Model::create(&folder, "loopback", &files)?;
-            rustix::fs::syncfs(File::open(&folder)?)?;
+            let model = Model::create(&directory, "loopback", &files)?;
+            rustix::fs::syncfs(File::open(&directory)?)?;
             prepared.insert(chunk_bytes, Prepared::of(model)?);
         }
         Ok(Self {
             setup,
             options: Options::default(),
             prepared,
-            folder: folder.to_owned(),
+            directory: directory.to_owned(),
             store,
         })
     }
@@ -209,7 +214,7 @@ impl Loopback {
     async fn transfer(&self, bed: &mut Testbed, subject: Subject) -> Result<Sample> {
         let setup = &self.setup;
         let first_chunk = *setup.chunks.first().context("--chunk needs a size")?;
-        let model = &self.prepared[&first_chunk].model.folder;
+        let model = &self.prepared[&first_chunk].model.directory;
         match subject {
             Subject::Floor | Subject::DirectFloor | Subject::CipherFloor => {
                 let cipher = subject == Subject::CipherFloor;
@@ -247,7 +252,7 @@ impl Loopback {
             clients: 2,
             balancer: None,
             client_memory_bytes: self.setup.memory.then_some(2 * size + MEMORY_SPARE_BYTES),
-            allow_sources: vec![self.folder.display().to_string()],
+            allow_sources: vec![self.directory.display().to_string()],
             ..Default::default()
         }
     }
@@ -262,7 +267,7 @@ impl Loopback {
     /// Measures one transfer by Mooncake. The seed first downloads the model from the source, which is not timed.
     async fn product(&self, bed: &mut Testbed, chunk_bytes: u64) -> Result<Sample> {
         let (acquire, receive) = (format!("acquire-{chunk_bytes}"), format!("receive-{chunk_bytes}"));
-        let base = format!("file://{}/{chunk_bytes}", self.folder.display());
+        let base = format!("file://{}/{chunk_bytes}", self.directory.display());
         let prepared = self.prepared[&chunk_bytes]
             .in_chunks_of(chunk_bytes)?
             .revised(&chunk_bytes.to_string());
@@ -273,7 +278,7 @@ impl Loopback {
         let (first, body) = (request(&acquire, SEED)?, request(&receive, RECEIVER)?);
         let acquired = bed.cluster.complete(&first, self.patience()).await?;
         let staged = bed.cluster.placement(&acquired, SEED)["local_path"].as_str();
-        files::evict(&prepared.model.folder)?;
+        files::evict(&prepared.model.directory)?;
         files::reload(Path::new(staged.context("the seed has not staged the model")?))?;
         let pid = |client: usize| bed.cluster.clients[client].pid().context("a node does not run");
         let (seed, receiver) = (pid(SEED)?, pid(RECEIVER)?);

@@ -65,8 +65,8 @@ impl SparseModel {
     }
 
     /// Writes one file, and returns its entry in the manifest.
-    fn create(&self, folder: &Path, index: u64, with_sha256: bool) -> Result<Value> {
-        let (name, path) = (Self::name(index), folder.join(Self::name(index)));
+    fn create(&self, directory: &Path, index: u64, with_sha256: bool) -> Result<Value> {
+        let (name, path) = (Self::name(index), directory.join(Self::name(index)));
         let file = File::create(&path)?;
         file.set_len(self.file_bytes)?;
         self.pages(index)
@@ -88,9 +88,9 @@ impl SparseModel {
         }))
     }
 
-    fn check(&self, folder: &Path) -> Result<()> {
+    fn check(&self, directory: &Path) -> Result<()> {
         for index in 0..self.files {
-            let (path, mut found) = (folder.join(Self::name(index)), [0; PAGE_BYTES]);
+            let (path, mut found) = (directory.join(Self::name(index)), [0; PAGE_BYTES]);
             let file = File::open(&path)?;
             for (at, page) in self.pages(index) {
                 file.read_exact_at(&mut found, at)?;

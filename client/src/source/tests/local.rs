@@ -4,14 +4,14 @@ use super::*;
 use crate::store::held::{HeldJournal, writers_wait};
 use std::{fs, os::unix::fs::symlink, path::Path};
 
-fn folder() -> (TempDir, String) {
+fn directory() -> (TempDir, String) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().canonicalize().unwrap().to_str().unwrap().to_owned();
     (dir, path)
 }
 
-fn source(folder: &str, name: &str, data: &[u8]) -> String {
-    let path = Path::new(folder).join(name);
+fn source(directory: &str, name: &str, data: &[u8]) -> String {
+    let path = Path::new(directory).join(name);
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     fs::write(&path, data).unwrap();
     path.to_str().unwrap().to_owned()
@@ -19,7 +19,7 @@ fn source(folder: &str, name: &str, data: &[u8]) -> String {
 
 #[tokio::test]
 async fn local_files_are_read_exactly_once() {
-    let (_dir, root) = folder();
+    let (_dir, root) = directory();
     let big = noise(3 * BLOCK + 17, 1);
     let small = noise(53, 2);
     let odd = noise(BLOCK, 3);
@@ -59,7 +59,7 @@ async fn local_files_are_read_exactly_once() {
 
 #[tokio::test]
 async fn held_blocks_are_not_read_again() {
-    let (_dir, root) = folder();
+    let (_dir, root) = directory();
     let data = noise(6 * BLOCK, 1);
     let path = source(&root, "f", &data);
     let node = Node::with_file(&data);
@@ -73,7 +73,7 @@ async fn held_blocks_are_not_read_again() {
 
 #[tokio::test]
 async fn sources_outside_the_allow_list_are_refused() {
-    let (_dir, root) = folder();
+    let (_dir, root) = directory();
     let data = noise(10, 1);
     let inside = source(&root, "open/f", &data);
     let secret = source(&root, "secret", &data);
@@ -107,7 +107,7 @@ async fn sources_outside_the_allow_list_are_refused() {
 
 #[tokio::test]
 async fn one_bad_source_stops_the_job_before_the_first_byte() {
-    let (_dir, root) = folder();
+    let (_dir, root) = directory();
     let data = noise(2 * BLOCK, 1);
     let good = source(&root, "f", &data);
     let sha = Checksum::Sha256(Digest::sha256(&data));
@@ -140,7 +140,7 @@ async fn one_bad_source_stops_the_job_before_the_first_byte() {
 
 #[tokio::test]
 async fn source_must_be_a_regular_file_of_the_declared_size() {
-    let (_dir, root) = folder();
+    let (_dir, root) = directory();
     let data = noise(100, 1);
     let node = Node::with_file(&data);
     let short = source(&root, "short", &data[..99]);
@@ -176,7 +176,7 @@ async fn source_must_be_a_regular_file_of_the_declared_size() {
 
 #[tokio::test]
 async fn a_wrong_checksum_discards_the_file() {
-    let (_dir, root) = folder();
+    let (_dir, root) = directory();
     let (declared, actual) = (noise(3 * BLOCK, 1), noise(3 * BLOCK, 2));
     let path = source(&root, "f", &actual);
     let node = Node::with_file(&declared);
@@ -215,7 +215,7 @@ async fn a_wrong_checksum_discards_the_file() {
 
 #[tokio::test]
 async fn blocks_from_peers_are_kept_only_if_the_checksum_matches() {
-    let (_dir, root) = folder();
+    let (_dir, root) = directory();
     let (data, lie) = (noise(4 * BLOCK, 1), noise(4 * BLOCK, 2));
     let part = |of: &[u8], block: u32| of[block as usize * BLOCK..][..BLOCK].to_vec();
     let path = source(&root, "f", &data);
@@ -246,7 +246,7 @@ async fn blocks_from_peers_are_kept_only_if_the_checksum_matches() {
 
 #[tokio::test]
 async fn a_copy_that_reproduces_the_seal_needs_no_source() {
-    let (_dir, root) = folder();
+    let (_dir, root) = directory();
     let data = noise(2 * BLOCK, 1);
     let path = source(&root, "f", &data);
     let opaque = || vec![manifest_file("f", data.len(), Checksum::Opaque(String::new()))];
@@ -273,7 +273,7 @@ async fn a_copy_that_reproduces_the_seal_needs_no_source() {
 
 #[tokio::test]
 async fn only_files_with_missing_blocks_need_their_source() {
-    let (_dir, root) = folder();
+    let (_dir, root) = directory();
     let data = noise(2 * BLOCK, 1);
     let path = source(&root, "b", &data);
     let sha = Checksum::Sha256(Digest::sha256(&data));
@@ -355,7 +355,7 @@ async fn corrupt_blocks_are_forgotten_despite_another_failure_or_a_cancellation(
 
 #[tokio::test]
 async fn file_with_an_opaque_checksum_is_accepted_without_hashing() {
-    let (_dir, root) = folder();
+    let (_dir, root) = directory();
     let data = noise(4 * BLOCK, 1);
     let path = source(&root, "f", &data);
     let node = Node::new(vec![manifest_file(
@@ -369,7 +369,7 @@ async fn file_with_an_opaque_checksum_is_accepted_without_hashing() {
 
 #[tokio::test]
 async fn download_fails_unless_it_reproduces_the_expected_seal() {
-    let (_dir, root) = folder();
+    let (_dir, root) = directory();
     let data = noise(2 * BLOCK, 1);
     let path = source(&root, "f", &data);
     let opaque = || vec![manifest_file("f", data.len(), Checksum::Opaque(String::new()))];
@@ -402,7 +402,7 @@ async fn download_fails_unless_it_reproduces_the_expected_seal() {
 /// Changes a file of 64 blocks while it is read, and asserts that the download fails with `source_changed` and keeps no
 /// block.
 async fn is_noticed_meanwhile(checksum: fn(&[u8]) -> Checksum, change: fn(fs::File)) {
-    let (_dir, root) = folder();
+    let (_dir, root) = directory();
     let data = noise(64 * BLOCK, 1);
     let path = source(&root, "f", &data);
     let node = Node::new(vec![manifest_file("f", data.len(), checksum(&data))]);
@@ -434,7 +434,7 @@ async fn truncation_during_the_read_fails_as_source_changed() {
 
 #[tokio::test]
 async fn cancellation_keeps_verified_blocks() {
-    let (_dir, root) = folder();
+    let (_dir, root) = directory();
     let data = noise(64 * BLOCK, 1);
     let path = source(&root, "f", &data);
     let node = Node::with_file(&data);
@@ -479,7 +479,7 @@ fn a_file_at(path: &str, len: usize) -> Arc<SourceFile> {
 /// Covers both resources that a hung network share could exhaust: the threads that call it, and the buffers.
 #[tokio::test]
 async fn hung_share_uses_only_its_quota_and_does_not_block_other_downloads() {
-    let (_dir, root) = folder();
+    let (_dir, root) = directory();
     let data = noise(2 * BLOCK, 1);
     let path = source(&root, "f", &data);
     let file = a_file_at(&path, data.len());
@@ -544,7 +544,7 @@ async fn hung_share_uses_only_its_quota_and_does_not_block_other_downloads() {
 
 #[tokio::test]
 async fn download_waiting_for_a_disk_permit_can_be_canceled() {
-    let (_dir, root) = folder();
+    let (_dir, root) = directory();
     let data = noise(2 * BLOCK, 1);
     let path = source(&root, "f", &data);
     let node = Node::with_file(&data);
@@ -656,7 +656,7 @@ async fn extra_digest_does_not_cover_blocks_of_a_replaced_source() {
 /// The source is fast, but the node's own disk accepts no writes for longer than the source timeout.
 #[tokio::test]
 async fn stalled_local_disk_does_not_fail_the_download_as_a_source_timeout() {
-    let (_dir, root) = folder();
+    let (_dir, root) = directory();
     // The model has more blocks than there are buffers.
     let data = noise((limits::MAX_BUFFERS + 4) * BLOCK, 1);
     let parts: Vec<_> = data.chunks(2 * BLOCK).collect();
@@ -696,7 +696,7 @@ async fn stalled_local_disk_does_not_fail_the_download_as_a_source_timeout() {
 /// A write hangs for longer than the drain timeout of a canceled download.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write_that_finishes_after_the_drain_timeout_does_not_count() {
-    let (_dir, root) = folder();
+    let (_dir, root) = directory();
     let data = noise(4 * BLOCK, 1);
     let path = source(&root, "f", &data);
     let file = manifest_file("f", data.len(), Checksum::Sha256(Digest::sha256(&data)));
@@ -763,7 +763,7 @@ async fn dropped_source_file_is_closed_only_when_a_call_permit_is_free() {
 
 #[tokio::test]
 async fn corrupt_file_among_many_small_ones_is_named_and_never_stored() {
-    let (_dir, root) = folder();
+    let (_dir, root) = directory();
     let size = |i: usize| if i == 100 { BLOCK + 1 } else { 1 + i * i };
     let data: Vec<_> = (0..200).map(|i| noise(size(i), i as u64)).collect();
     let (mut files, mut paths) = (Vec::new(), Vec::new());

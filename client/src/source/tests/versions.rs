@@ -81,7 +81,7 @@ async fn a_local_file_is_resumed_only_with_a_matching_record() {
         node.acquire(&[&path], &[root]).await.unwrap();
         node.copy.forget(&[3]).unwrap();
         node.restart();
-        let record = node.copy.staging_folder().join(provenance::FILE_NAME);
+        let record = node.copy.staging_directory().join(provenance::FILE_NAME);
         match case {
             "replaced" => std::fs::rename(&other, &path).unwrap(),
             "no record" => std::fs::remove_file(record).unwrap(),

@@ -32,7 +32,7 @@ fn matching_files_are_kept_and_missing_ones_are_added() {
         assert_eq!(copy.have_count(), blocks_kept, "{removed:?}");
         let seal = fill(&copy);
         assert!(removed.iter().all(|name| !path.join(name).exists()));
-        check_folder(&copy.publish(&seal).unwrap(), &copy);
+        check_directory(&copy.publish(&seal).unwrap(), &copy);
         assert_eq!(path.metadata().unwrap().ino(), inode);
         assert!(store.recheck(&manifest.model).unwrap());
         assert_eq!(store.check_totals(), (0, 0), "nothing looks changed");
@@ -66,7 +66,7 @@ fn differing_file_is_named_in_the_error_and_not_modified() {
     assert!(error.to_string().contains("a.bin exists already"), "{error}");
     fs::remove_file(&file).unwrap();
     let copy = publish(&store, &manifest);
-    check_folder(&path, &copy);
+    check_directory(&path, &copy);
 }
 
 #[test]
@@ -78,8 +78,8 @@ fn a_directory_that_is_moved_away_during_the_transfer_is_not_published() {
     fs::rename(&path, dir.path().join("moved")).unwrap();
     assert_eq!(copy.publish(&seal).unwrap_err().code(), "staging_closed");
     let copy = publish(&store, &manifest);
-    check_folder(&path, &copy);
-    check_folder(&dir.path().join("moved"), &copy);
+    check_directory(&path, &copy);
+    check_directory(&dir.path().join("moved"), &copy);
 }
 
 #[test]

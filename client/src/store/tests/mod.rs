@@ -2,7 +2,7 @@
 
 mod adopt;
 mod direct;
-mod folder;
+mod directory;
 mod history;
 mod model;
 mod reads;
@@ -130,13 +130,13 @@ fn reuse(store: &Store, copy: &Arc<LocalCopy>) {
     while reuse.step() {}
 }
 
-fn check_folder(folder: &Path, copy: &LocalCopy) {
+fn check_directory(directory: &Path, copy: &LocalCopy) {
     for (f, file) in copy.manifest().files.iter().enumerate() {
         let mut want = Vec::new();
         for block in copy.blocks().of_file(f) {
             want.extend(bytes(copy, block, 0));
         }
-        let path = folder.join(&file.path);
+        let path = directory.join(&file.path);
         assert!(fs::read(&path).unwrap() == want, "{} differs", path.display());
         assert_eq!(
             fs::metadata(&path).unwrap().permissions().mode() & 0o222,
@@ -215,7 +215,7 @@ fn copy_goes_from_partial_to_whole_to_published_as_blocks_are_written() {
             local_path: path.clone()
         }
     );
-    check_folder(&path, &copy);
+    check_directory(&path, &copy);
     assert_eq!(copy.read_block(3).unwrap(), bytes(&copy, 3, 0));
     assert!(copy.object(object).unwrap().unwrap().held && copy.file_path(range.file).starts_with(&path));
     copy.write_own_block(3, &bytes(&copy, 3, 0)).unwrap();
@@ -381,7 +381,7 @@ fn resume_keeps_all_blocks_except_one_damaged_while_the_store_was_closed() {
     let copy = store.begin(new(&usual())).unwrap();
     assert_eq!(copy.have_count(), 2);
     let seal = fill(&copy);
-    check_folder(&copy.publish(&seal).unwrap(), &copy);
+    check_directory(&copy.publish(&seal).unwrap(), &copy);
 }
 
 #[test]
@@ -395,7 +395,7 @@ fn recovered_blocks_are_offered_without_a_new_assignment() {
     copy.rescan(&|| false); // Wait for the background rescan to end.
     assert_eq!(copy.state(), CopyState::Whole);
     assert_eq!(store.holdings()[0].seal, Some(seal));
-    check_folder(&copy.publish(&seal).unwrap(), &copy);
+    check_directory(&copy.publish(&seal).unwrap(), &copy);
 }
 
 #[test]
@@ -477,7 +477,7 @@ fn existing_entry_at_the_final_path_is_never_replaced() {
         assert_eq!(fs::symlink_metadata(&path).unwrap().ino(), before.ino());
         fs::remove_file(&path).or_else(|_| fs::remove_dir(&path)).unwrap();
     }
-    check_folder(&copy.publish(&seal).unwrap(), &copy);
+    check_directory(&copy.publish(&seal).unwrap(), &copy);
     // An entry that exists before the transfer begins is not replaced either.
     let foreign = dir.path().join("local/x/r1/safetensors");
     fs::create_dir_all(&foreign).unwrap();
@@ -604,7 +604,7 @@ fn small_unjournaled_limit_delays_writers_without_deadlock() {
         "{} bytes of journal",
         journal.len()
     );
-    check_folder_bytes(&copy);
+    check_directory_bytes(&copy);
 }
 
 fn fill_quietly(copy: &Arc<LocalCopy>) {
@@ -613,7 +613,7 @@ fn fill_quietly(copy: &Arc<LocalCopy>) {
     }
 }
 
-fn check_folder_bytes(copy: &LocalCopy) {
+fn check_directory_bytes(copy: &LocalCopy) {
     for block in 0..copy.blocks().len() {
         assert!(
             copy.read_block(block).unwrap() == bytes(copy, block, 0),

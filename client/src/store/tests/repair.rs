@@ -46,7 +46,7 @@ fn read_during_an_abandoned_repair_does_not_corrupt_the_next_repair() {
             }
         });
         copy.write_own_block(0, &block).unwrap();
-        check_folder(&copy.publish(&seal).unwrap(), &copy);
+        check_directory(&copy.publish(&seal).unwrap(), &copy);
     }
 }
 
@@ -114,7 +114,7 @@ fn damage_in_a_copied_store_is_repaired() {
     // The repair must work even if the store is closed once before its reread ends.
     drop(open(&new));
     let copy = publish(&open(&new), &usual());
-    check_folder(copy.final_path(), &copy);
+    check_directory(copy.final_path(), &copy);
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn outside_write_concurrent_with_the_nodes_write_fails_the_commit() {
             .change(&copy.file(index).unwrap(), overwrite)
             .unwrap();
         std::assert_matches!(copy.publish(&seal), Err(PublishError::NotWhole { missing: 1 }));
-        check_folder(&copy.publish(&fill(&copy)).unwrap(), &copy);
+        check_directory(&copy.publish(&fill(&copy)).unwrap(), &copy);
     }
 }
 

@@ -37,7 +37,7 @@ fn commit(copy: &Arc<LocalCopy>) -> Result<u64, PublishError> {
         read.fetch_add(bytes, Ordering::Relaxed);
         true
     };
-    check_folder(&copy.commit(&fill(copy), &count)?, copy);
+    check_directory(&copy.commit(&fill(copy), &count)?, copy);
     Ok(read.into_inner())
 }
 

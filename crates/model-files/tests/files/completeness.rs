@@ -5,7 +5,7 @@ use serde_json::json;
 
 #[test]
 fn an_incomplete_model_is_reported() {
-    let dir = folder(&[
+    let dir = directory(&[
         "t/m-00001-of-00002.bin",
         "v.data-00000-of-00001",
         "best-1-of-3.txt",
@@ -27,7 +27,7 @@ fn an_incomplete_model_is_reported() {
     );
     assert_warns(&tree, "lfs_pointer", r#""p.onnx""#);
     assert_warns(&tree, "partial_download", r#""x.gguf.part""#);
-    let huge = list(folder(&["m-001-of-4000000006.gguf"]), "", "").unwrap();
+    let huge = list(directory(&["m-001-of-4000000006.gguf"]), "", "").unwrap();
     assert!(huge.warnings[0].detail.contains("and 4000000000 more"));
 }
 
@@ -111,7 +111,7 @@ fn gguf() -> Vec<u8> {
 
 /// Lists a directory with these files, and returns the codes of the warnings that mark the model as incomplete.
 fn faults(files: &[(&str, &[u8])], exclude: &str) -> String {
-    let dir = folder(&Vec::from_iter(files.iter().map(|(path, _)| *path)));
+    let dir = directory(&Vec::from_iter(files.iter().map(|(path, _)| *path)));
     files
         .iter()
         .for_each(|(path, bytes)| fs::write(dir.path().join(path), bytes).unwrap());
@@ -329,7 +329,7 @@ fn declared_components_need_weights_unless_they_are_excluded() {
 
 #[test]
 fn files_beyond_the_limit_are_named_as_unchecked() {
-    let dir = folder(&[]);
+    let dir = directory(&[]);
     (0..1025).for_each(|n| fs::write(dir.path().join(format!("{n:04}.pt")), [0; 9]).unwrap());
     assert_warns(&list(&dir, "", "").unwrap(), "files_unchecked", r#""1024.pt""#);
 }
@@ -421,7 +421,7 @@ fn conversions_may_keep_the_index_of_their_original() {
 
 #[test]
 fn html_page_saved_as_a_weights_file_is_reported() {
-    let dir = folder(&["config.json"]);
+    let dir = directory(&["config.json"]);
     fs::write(
         dir.path().join("m.gguf"),
         "\n<!DOCTYPE html><title>Sign in</title>",
@@ -470,7 +470,7 @@ fn data_files_and_unknown_formats_pass_but_blank_shards_and_missing_modules_fail
         ),
         (vec![shard, file("tokenizer.json", "")], false),
     ] {
-        let dir = folder(&["README.md"]);
+        let dir = directory(&["README.md"]);
         for (path, content) in &files {
             fs::create_dir_all(dir.path().join(path).parent().unwrap()).unwrap();
             fs::write(dir.path().join(path), content).unwrap();

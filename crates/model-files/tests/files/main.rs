@@ -17,7 +17,7 @@ use std::{
     path::Path,
 };
 
-fn folder(paths: &[&str]) -> tempfile::TempDir {
+fn directory(paths: &[&str]) -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     for path in paths {
         let path = dir.path().join(path);
@@ -51,7 +51,7 @@ fn assert_warns(tree: &Tree, code: &str, names: &str) {
 
 #[test]
 fn patterns_match_like_fnmatch() {
-    let dir = folder(&[".x.json", "a.json", "onnx/b.json", "onnx/m.onnx", "w1.bin"]);
+    let dir = directory(&[".x.json", "a.json", "onnx/b.json", "onnx/m.onnx", "w1.bin"]);
     for (include, exclude, expected) in [
         ("*.json", "", ".x.json a.json onnx/b.json"),
         ("**.json", "onnx/", ".x.json a.json"),
@@ -79,7 +79,7 @@ fn patterns_match_like_fnmatch() {
 
 #[test]
 fn skipped_files_and_dropped_permissions_are_named_in_warnings() {
-    let dir = folder(&[
+    let dir = directory(&[
         ".git/config",
         "sub/.git",
         ".gitattributes",
@@ -102,7 +102,7 @@ fn skipped_files_and_dropped_permissions_are_named_in_warnings() {
 
 #[test]
 fn a_hub_cache_is_read_through_its_links() {
-    let dir = folder(&[
+    let dir = directory(&[
         "models--org--name/blobs/0f",
         "models--org--name/snapshots/abc/config.json",
     ]);
@@ -151,7 +151,7 @@ fn default_chunk_size_scales_with_the_model_from_1_mib_to_1_gib() {
 
 #[test]
 fn lease_is_refused_during_a_removal_and_for_paths_outside_the_store() {
-    let root = folder(&[".mooncake/lock", "m/r1/bin/weights"]);
+    let root = directory(&[".mooncake/lock", "m/r1/bin/weights"]);
     let (leases, version) = (Leases::of(root.path()), Path::new("m/r1/bin"));
     let removal = leases.exclude(version).unwrap();
     assert_eq!(
@@ -163,7 +163,7 @@ fn lease_is_refused_during_a_removal_and_for_paths_outside_the_store() {
     leases.acquire("a", version).unwrap();
     assert_eq!(leases.holder(version).unwrap().as_deref(), Some("a"));
 
-    let outside = folder(&["r1/bin/secret"]);
+    let outside = directory(&["r1/bin/secret"]);
     symlink(outside.path(), root.path().join("link")).unwrap();
     let absolute = outside.path().join("r1/bin");
     for path in [

@@ -79,7 +79,7 @@ fn weights_option_keeps_one_format_and_all_other_files() {
 
 #[test]
 fn duplicate_formats_and_unused_exclusions_are_reported() {
-    let dir = folder(&[
+    let dir = directory(&[
         "config.json",
         "model.safetensors",
         "pytorch_model.bin",
@@ -218,7 +218,7 @@ fn file_is_dropped_only_if_it_duplicates_a_kept_one_or_is_training_state() {
 
 #[test]
 fn index_groups_shards_of_any_name_and_tiny_weights_do_not_replace_large_ones() {
-    let dir = folder(&["layers-0.safetensors", "pytorch_model.bin"]);
+    let dir = directory(&["layers-0.safetensors", "pytorch_model.bin"]);
     let index = r#"{"weight_map": {"a": "layers-0.safetensors"}}"#;
     fs::write(dir.path().join("model.safetensors.index.json"), index).unwrap();
     let list = || {

@@ -58,11 +58,11 @@ impl StartupFiles {
             .as_array()
             .into_iter()
             .flatten();
-        let folders = list.filter_map(|module| module["path"].as_str());
-        let folders = Vec::from_iter(folders.map(|path| format!("{}/", path.trim_end_matches('/'))));
-        let modules = files
-            .iter()
-            .filter(|name| **name == MODULES || folders.iter().any(|folder| name.starts_with(folder)));
+        let directories = list.filter_map(|module| module["path"].as_str());
+        let directories = Vec::from_iter(directories.map(|path| format!("{}/", path.trim_end_matches('/'))));
+        let modules = files.iter().filter(|name| {
+            **name == MODULES || directories.iter().any(|directory| name.starts_with(directory))
+        });
         let modules = modules.filter_map(|name| {
             let content = match name.ends_with(".json") {
                 true => digest(&document(name)?),

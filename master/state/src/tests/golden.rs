@@ -152,7 +152,7 @@ fn unhex(text: &str) -> Vec<u8> {
     digits.chunks(2).map(|d| d[0] << 4 | d[1]).collect()
 }
 
-fn folder() -> PathBuf {
+fn directory() -> PathBuf {
     PathBuf::from("tests/golden")
 }
 
@@ -160,7 +160,7 @@ fn folder() -> PathBuf {
 fn command_encodings_match_their_golden_files() {
     let write = std::env::var_os("MOONCAKE_WRITE_GOLDEN").is_some();
     for (name, command) in commands() {
-        let path = folder().join(format!("{name}.hex"));
+        let path = directory().join(format!("{name}.hex"));
         let encoded = command.encode();
         if write && !path.exists() {
             std::fs::write(&path, hex(&encoded)).unwrap();
@@ -203,7 +203,7 @@ fn every_command_has_a_golden_file() {
         "variant {} exists but has no golden file",
         last + 1
     );
-    let files = std::fs::read_dir(folder()).unwrap();
+    let files = std::fs::read_dir(directory()).unwrap();
     let mut names: BTreeSet<_> = commands.iter().map(|(n, _)| format!("{n}.hex")).collect();
     names.extend(
         [
@@ -348,7 +348,7 @@ fn prioritised() -> State {
 }
 
 fn check_file(name: &str, encoded: &[u8]) {
-    let path = folder().join(name);
+    let path = directory().join(name);
     if std::env::var_os("MOONCAKE_WRITE_GOLDEN").is_some() && !path.exists() {
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(&path, hex(encoded)).unwrap();
@@ -358,7 +358,7 @@ fn check_file(name: &str, encoded: &[u8]) {
 }
 
 fn read_file(name: &str) -> Vec<u8> {
-    unhex(&std::fs::read_to_string(folder().join(name)).unwrap())
+    unhex(&std::fs::read_to_string(directory().join(name)).unwrap())
 }
 
 /// Checks that the golden snapshot decodes to this state, and checks the state's encoding after a raise to cluster
@@ -599,7 +599,7 @@ fn entries_of_cluster_version_15_are_frozen() {
 /// The job in this snapshot has lost a copy, and an attempt has failed after fetching 200 MiB of it again.
 #[test]
 fn job_record_of_cluster_version_16_is_frozen() {
-    let path = folder().join(NUMBERED).join("snapshot_with_lost_copy.hex");
+    let path = directory().join(NUMBERED).join("snapshot_with_lost_copy.hex");
     let bytes = unhex(&std::fs::read_to_string(path).unwrap());
     let state = State::decode_snapshot(&bytes).unwrap();
     assert_eq!((state.cluster_version(), state.encode_snapshot()), (16, bytes));

@@ -83,7 +83,7 @@ pub(super) async fn deliver(bed: &mut Testbed, delivery: &Delivery<'_>) -> Resul
 }
 
 fn arguments(target: &Path, metainfo: &Path) -> Result<Vec<String>> {
-    let folder = target.parent().context("a file has a folder")?;
+    let directory = target.parent().context("a file has a folder")?;
     let mut args = strings(&[
         "--no-conf=true",
         "--quiet=true",
@@ -100,7 +100,7 @@ fn arguments(target: &Path, metainfo: &Path) -> Result<Vec<String>> {
     ]);
     args.extend([
         format!("--listen-port={PORT}"),
-        format!("--dir={}", folder.display()),
+        format!("--dir={}", directory.display()),
         format!("--index-out=1={FILE}"),
         metainfo.display().to_string(),
     ]);

@@ -80,9 +80,9 @@ fn address(bed: &Testbed, client: usize) -> Result<Ipv4Addr> {
 
 /// The path of a target's copy. It is in the client's store directory, which is on the medium being measured.
 fn target(bed: &Testbed, client: usize, what: &str) -> Result<PathBuf> {
-    let folder = bed.cluster.roots[client].join(what);
-    std::fs::create_dir_all(&folder)?;
-    Ok(folder.join(FILE))
+    let directory = bed.cluster.roots[client].join(what);
+    std::fs::create_dir_all(&directory)?;
+    Ok(directory.join(FILE))
 }
 
 const FILE: &str = "file.bin";

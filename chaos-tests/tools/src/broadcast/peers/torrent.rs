@@ -145,8 +145,8 @@ mod tests {
 
     #[test]
     fn metainfo_of_small_file_has_expected_encoding() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("a");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("a");
         std::fs::write(&file, "abc").unwrap();
         let mut wanted =
             b"d8:announce8:http://t4:infod6:lengthi3e4:name1:m12:piece lengthi262144e6:pieces20:".to_vec();
@@ -161,8 +161,8 @@ mod tests {
 
     #[test]
     fn every_piece_is_hashed() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("a");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("a");
         std::fs::write(&file, vec![7; (LEAST_PIECE_BYTES * 2 + 1) as usize]).unwrap();
         let torrent = Torrent::of(&file, "m").unwrap();
         assert_eq!(torrent.hashes.len(), 3 * 20);

@@ -198,7 +198,7 @@ fn published_copies_are_checked_when_the_store_opens() {
         let copy = store.begin(new(&usual())).unwrap();
         assert_eq!(matches!(copy.state(), CopyState::Staged { .. }), stays, "{what}");
         if !stays {
-            check_folder(&copy.publish(&fill(&copy)).unwrap(), &copy);
+            check_directory(&copy.publish(&fill(&copy)).unwrap(), &copy);
         }
     }
 }
@@ -293,7 +293,7 @@ fn damaged_record_does_not_affect_other_models() {
         .map(|h| h.model.model_id.clone())
         .collect();
     assert_eq!(held, ["b", "d"]);
-    check_folder(
+    check_directory(
         publish(&store, &models[0]).final_path(),
         &store.find(&models[0].model).unwrap(),
     );
@@ -376,7 +376,7 @@ fn a_copy_that_cannot_be_examined_is_left_alone() {
     const CHILD: &str = "MOONCAKE_TEST_UNEXAMINED";
     if std::env::var_os(CHILD).is_none() {
         let me = std::env::current_exe().unwrap();
-        let name = "store::tests::folder::a_copy_that_cannot_be_examined_is_left_alone";
+        let name = "store::tests::directory::a_copy_that_cannot_be_examined_is_left_alone";
         let child = std::process::Command::new(me)
             .args(["--exact", name, "--test-threads=1"])
             .env(CHILD, "1")
@@ -424,8 +424,8 @@ fn stray_files_do_not_prevent_opening_the_store() {
     fill(&store.begin(new(&usual())).unwrap());
     drop(store);
     let own = dir.path().join(".mooncake");
-    for folder in ["staging", "trash", "staged", "quarantine"] {
-        fs::write(own.join(folder).join("notes.txt"), "mine").unwrap();
+    for directory in ["staging", "trash", "staged", "quarantine"] {
+        fs::write(own.join(directory).join("notes.txt"), "mine").unwrap();
     }
     fs::create_dir(own.join("staged/folder")).unwrap();
     fs::create_dir(own.join("staging/empty")).unwrap();
@@ -442,12 +442,12 @@ fn symbolic_links_are_not_followed() {
     let elsewhere = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let copy = store.begin(new(&usual())).unwrap();
-    let data = copy.folder();
+    let data = copy.directory();
     fs::remove_dir_all(data.join("sub")).unwrap();
     std::os::unix::fs::symlink(elsewhere.path(), data.join("sub")).unwrap();
     fs::create_dir(elsewhere.path().join("dir")).unwrap();
     assert!(tree::create(copy.dir.handle(), copy.manifest()).is_err());
-    assert!(tree::sync_folders(copy.dir.handle(), copy.manifest(), || (), || ()).is_err());
+    assert!(tree::sync_directories(copy.dir.handle(), copy.manifest(), || (), || ()).is_err());
     assert!(copy.write_own_block(3, &bytes(&copy, 3, 0)).is_err());
     assert_eq!(
         fs::read_dir(elsewhere.path().join("dir")).unwrap().count(),
@@ -522,7 +522,7 @@ fn resume_reserves_space_for_a_sparse_file_but_not_for_a_complete_one() {
     fill_quietly(&copy);
     copy.forget(&[1]).unwrap();
     copy.flush().unwrap();
-    let path = copy.folder().join("b");
+    let path = copy.directory().join("b");
     drop((store, copy));
     std::fs::File::create(path).unwrap().set_len(len).unwrap();
     let store = open(dir.path());
