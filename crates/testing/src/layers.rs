@@ -62,7 +62,7 @@ const SOURCE: &[&str] = &[
     "hub local oci push web",
     "access backends",
     "compare listing",
-    "mod share",
+    "share",
 ];
 
 const CTL: &[&str] = &[
@@ -122,7 +122,7 @@ fn upward_imports(sources: &str, prefix: &str, layers: &[&str]) -> Vec<String> {
         let Some(path) = path.strip_suffix(".rs").filter(|path| !path.contains("tests")) else {
             continue;
         };
-        let modules = Vec::from_iter(path.trim_end_matches("/mod").split('/'));
+        let modules = Vec::from_iter(path.split('/'));
         let own = layer(modules[0]).unwrap_or_else(|| panic!("add {} to a layer in {}", modules[0], file!()));
         let text = fs::read_to_string(&file).unwrap();
         // Ignore test modules, comments and re-exports, which do not count as dependencies.
