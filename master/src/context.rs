@@ -1,7 +1,5 @@
 //! What the HTTP API, the node sessions and the reconciler of one master share.
 
-pub use crate::serving::Serving;
-
 use crate::{
     clock::wall_ms, consensus::Handle, leader::Sessions, manifests::ManifestCache, metrics::Metrics,
     scheduler::SchedulerConfig, stalls::Stalls, waiters::JobWaiters, work::WorkSlots,
@@ -115,7 +113,7 @@ pub struct MasterContext {
 }
 
 impl MasterContext {
-    /// Wraps running consensus. Nothing is served yet: see [`Serving`].
+    /// Wraps running consensus. Nothing is served yet: see [`crate::serving::Serving`].
     pub fn new(consensus: Handle, options: Options) -> Arc<Self> {
         Self::with_tls(consensus, options, None)
     }

@@ -28,7 +28,7 @@ pub mod resources;
 mod retention;
 mod scheduler;
 pub mod server;
-mod serving;
+pub mod serving;
 mod session;
 mod stalls;
 mod stored_errors;

@@ -19,9 +19,10 @@ use mooncake_tls::Identity;
 
 use crate::config::{Config, Listen, MemberAddress};
 use crate::consensus::{BootstrapError, Consensus, Handle, Options, StartError, TransferError};
-use crate::context::{self, MasterContext, Serving};
+use crate::context::{self, MasterContext};
 use crate::http::admin_file::AdminFile;
 use crate::resources::Resources;
+use crate::serving::Serving;
 use mooncake_runtime::audit_log::AuditLog;
 
 /// Leadership transfer attempts at shutdown; after that the others hold an election.

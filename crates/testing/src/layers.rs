@@ -125,11 +125,9 @@ fn upward_imports(sources: &str, prefix: &str, layers: &[&str]) -> Vec<String> {
         let modules = Vec::from_iter(path.split('/'));
         let own = layer(modules[0]).unwrap_or_else(|| panic!("add {} to a layer in {}", modules[0], file!()));
         let text = fs::read_to_string(&file).unwrap();
-        // Ignore test modules, comments and re-exports, which do not count as dependencies.
+        // Ignore test modules and comments, which do not count as dependencies.
         let lines = text.lines().take_while(|line| *line != "mod tests {");
-        let code = String::from_iter(
-            lines.filter(|line| !line.trim_start().starts_with("//") && !line.starts_with("pub use ")),
-        );
+        let code = String::from_iter(lines.filter(|line| !line.trim_start().starts_with("//")));
         for root in [prefix, &"super::".repeat(modules.len())] {
             let upward = imports(&code, root)
                 .into_iter()

@@ -11,7 +11,8 @@ use hyper_util::{
 use mooncake_master::{
     config::MemberAddress,
     consensus::{Consensus, Handle, Options as ConsensusOptions, Timers},
-    context::{MasterContext, Options, Serving},
+    context::{MasterContext, Options},
+    serving::Serving,
 };
 use mooncake_testing::eventually;
 use serde_json::Value;
