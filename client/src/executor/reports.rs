@@ -260,11 +260,7 @@ const MAX_FAILURE_MESSAGE_BYTES: usize = 4096;
 pub(crate) fn wire_failure(failure: &TaskFailure) -> pb::Failure {
     let mut message = failure.message.clone();
     if message.len() > MAX_FAILURE_MESSAGE_BYTES {
-        let end = (0..=MAX_FAILURE_MESSAGE_BYTES)
-            .rev()
-            .find(|&i| message.is_char_boundary(i))
-            .unwrap_or(0);
-        message.truncate(end);
+        message.truncate(message.floor_char_boundary(MAX_FAILURE_MESSAGE_BYTES));
         message.push('…');
     }
     pb::Failure {

@@ -36,7 +36,7 @@ use tokio::{
     sync::{Semaphore, mpsc},
     time::Instant,
 };
-use tokio_util::sync::CancellationToken;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 /// The timeout for the response to the registration. The master waits for a commit, and up to 10 s for an earlier
 /// session with this node id to end.
@@ -212,13 +212,13 @@ pub(super) async fn run(
     blobs.restart();
     fixed.round_trips.restart();
     let (free_bytes, round_trips) = (fixed.free_bytes.clone(), fixed.round_trips.clone());
-    let _heart = AbortOnDrop(tokio::spawn(heart(beats, interval, free_bytes, round_trips)));
+    let _heart = AbortOnDropHandle::new(tokio::spawn(heart(beats, interval, free_bytes, round_trips)));
     let (mut requests, responses) = Requests::new(fixed.executor.clone(), fixed.main.clone());
-    let mut pump = AbortOnDrop(
-        fixed
-            .main
-            .spawn(pump(fixed.facts.clone(), responses, data.clone())),
-    );
+    let mut pump = AbortOnDropHandle::new(fixed.main.spawn(pump(
+        fixed.facts.clone(),
+        responses,
+        data.clone(),
+    )));
     let engines = super::pump::list(
         fixed.leader.engines.shown.subscribe(),
         pb::node_frame::Body::Engines,
@@ -244,7 +244,7 @@ pub(super) async fn run(
     // Clear the transfer ranks, because those from the previous session may be out of date.
     downlink.set_levels(Vec::new());
     let _lists =
-        AbortOnDrop(fixed.main.spawn(async {
+        AbortOnDropHandle::new(fixed.main.spawn(async {
             ((), (), (), (), ()) = tokio::join!(engines, passed_over, links, awaited, stored)
         }));
     let silence = (interval * SILENT_INTERVALS).max(LEAST_SILENCE);
@@ -261,7 +261,7 @@ pub(super) async fn run(
             message = inbound.message() => message,
             // The pump ends only if the stream closes, which `inbound` also reports, or through a bug. End the session,
             // because the master would otherwise get only heartbeats.
-            ended = &mut pump.0 => {
+            ended = &mut pump => {
                 return lost(match ended {
                     Ok(()) => "the stream to the master closed".into(),
                     Err(e) => format!("a fault in mooncake_client ended this node's reports ({e}); please report it"),
@@ -513,15 +513,6 @@ async fn ask<T: Send + 'static>(
         asked.await.ok()
     };
     tokio::time::timeout(patience, answer).await.ok().flatten()
-}
-
-/// Aborts a task on drop, so that it ends with the connection that it belongs to.
-struct AbortOnDrop(tokio::task::JoinHandle<()>);
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
 }
 
 /// The outgoing stream of a session. Heartbeats take priority over other frames. The stream ends when `data` closes,

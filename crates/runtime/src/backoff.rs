@@ -1,23 +1,14 @@
 //! Delays between retries.
 
-use backon::{BackoffBuilder, ExponentialBuilder};
 use std::time::Duration;
 
-/// A cap on the exponent. This many doublings take even one millisecond beyond every `max` in use.
-const MAX_DOUBLINGS: u32 = 32;
-
-/// The delay after `failures` consecutive failures: `first` after one, then doubling up to `max`, in whole milliseconds.
+/// The delay after `failures` consecutive failures: `first` after one, then doubling up to `max`.
 ///
 /// It takes a count because callers are pure functions, some of which get theirs from the replicated state.
 pub fn delay(failures: u32, first: Duration, max: Duration) -> Duration {
-    let builder = ExponentialBuilder::new()
-        .with_min_delay(first)
-        .without_max_delay()
-        .without_max_times();
-    let doublings = failures.saturating_sub(1).min(MAX_DOUBLINGS);
-    let delay = builder.build().nth(doublings as usize).unwrap_or(max);
-    // Round to milliseconds, because backon computes in `f32`, which is inexact.
-    Duration::from_millis((delay.as_secs_f64() * 1e3).round() as u64).min(max)
+    first
+        .saturating_mul(2u32.saturating_pow(failures.saturating_sub(1)))
+        .min(max)
 }
 
 #[cfg(test)]

@@ -26,11 +26,7 @@ const MAX_TRANSPORT_PROBLEMS: usize = 8;
 /// Truncates a text to [`MAX_TEXT_BYTES`].
 pub(super) fn bounded(mut text: String) -> String {
     if text.len() > MAX_TEXT_BYTES {
-        let end = (0..=MAX_TEXT_BYTES)
-            .rev()
-            .find(|i| text.is_char_boundary(*i))
-            .unwrap_or(0);
-        text.truncate(end);
+        text.truncate(text.floor_char_boundary(MAX_TEXT_BYTES));
         text.push('…');
     }
     text
