@@ -173,7 +173,7 @@ async fn read_back(context: &Context, file: &SourceFile, mut prefix: Locked) -> 
             let Prefix {
                 hasher,
                 next,
-                copy: copy,
+                copy,
             } = &mut *prefix;
             let mut hashed = 0u64;
             let mut scratch = [0; limits::HASH_PIECE_BYTES];
