@@ -36,7 +36,7 @@ async fn a_short_soak_breaks_nothing() -> Result<()> {
     let faults: u64 = report.nemeses.values().map(|n| n.count).sum();
     let disturbed: u64 = report.disturbances.values().sum();
     ensure!(
-        faults >= 3 && report.acknowledged_writes >= 50 && report.directories >= 10 && disturbed >= 3,
+        faults >= 3 && report.acknowledged_writes >= 50 && report.folders >= 10 && disturbed >= 3,
         "too little happened: {report:?}"
     );
     let count = |operation| report.pool.operations.get(&operation).copied().unwrap_or(0);
