@@ -673,7 +673,7 @@ mod tests {
 
     /// The seed's other downloads change what a job waits for, while the job's version stays the same.
     #[test]
-    fn waiting_for_changes_without_a_new_job_version() {
+    fn job_wait_reason_can_change_while_the_job_version_stays_the_same() {
         const MOST: usize = mooncake_proto::MAX_ACQUISITIONS;
         let mut log = crate::checks::testing::Log::new(1);
         let jobs: Vec<_> = (0..=MOST).map(|i| format!("job-{i}")).collect();

@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn source_is_not_blamed_while_held_bytes_are_checked() {
+    fn waiting_reason_is_verifying_rather_than_source_while_existing_bytes_are_checked() {
         let start = Instant::now();
         let (at, mut seen) = (|s| start + Duration::from_secs(s), Observations::new(start));
         seen.checked_bytes = 1;

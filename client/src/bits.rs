@@ -121,7 +121,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn behaves_like_a_set(len in 1u32..300, ops in prop::collection::vec((any::<bool>(), any::<u32>()), 0..200)) {
+        fn bitset_matches_btree_set_under_random_operations(len in 1u32..300, ops in prop::collection::vec((any::<bool>(), any::<u32>()), 0..200)) {
             let (mut bits, mut set) = (Bits::new(len), BTreeSet::new());
             for (add, at) in ops {
                 let at = at % len;

@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_grow_with_the_server() {
+    fn derived_resource_limits_grow_with_the_core_count() {
         let root = tempfile::tempdir().unwrap();
         fs::create_dir(root.path().join("proc")).unwrap();
         fs::write(root.path().join("proc/meminfo"), "MemTotal: 2147483648 kB\n").unwrap();

@@ -280,7 +280,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn transfer_yields_only_while_a_higher_level_is_receiving() {
+    fn transfer_pauses_only_while_a_higher_priority_transfer_is_receiving() {
         let models = ["high", "equal", "low"].map(|id| ModelRef {
             model_id: id.into(),
             revision: "r".into(),

@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn only_masters_that_knew_a_pin_can_delete_it() {
+    fn node_keeps_pins_that_are_missing_from_the_policy_of_unrelated_masters() {
         let mut earlier = pb::Policy::default();
         // Each letter stands for one master's disk id, or for one pin.
         for (disks, pins, inherited) in [

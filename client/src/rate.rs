@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn dropped_debt_is_paid_by_the_next_waiter() {
+    async fn bytes_charged_to_a_canceled_rate_limit_wait_delay_the_next_waiter() {
         let limit = Limit(64 << 20);
         let rate = Arc::new(Rate::new(Some(limit)));
         let began = Instant::now();

@@ -212,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_later_undo_drops_a_revocation() {
+    fn key_stays_revoked_until_an_undo_with_a_later_timestamp_arrives() {
         let change = |at_ms| {
             let key = vec![7; 32].into();
             vec![pb::KeyChange { key, at_ms }]

@@ -238,7 +238,7 @@ async fn second_client_on_the_same_root_directory_is_refused() {
 }
 
 #[tokio::test]
-async fn help_teaches() {
+async fn help_shows_the_main_flags_and_an_unwrapped_example() {
     let output = Command::new(env!("CARGO_BIN_EXE_mooncake_client"))
         .arg("--help")
         .env("COLUMNS", "60")

@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn replace_needs_an_existing_member_or_a_completed_replacement() {
+    fn replacing_a_non_member_fails_unless_the_replacement_has_already_completed() {
         let gone = |id, silent_ms| MemberView {
             silent_ms,
             ..member(id, "follower")

@@ -247,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values() {
+    fn endpoints_durations_and_sizes_parse_and_reject_invalid_text() {
         let endpoint = |t: &str| parse_endpoint(t).map(|u| u.map(String::from));
         assert_eq!(endpoint("host:9003"), Ok(Some("http://host:9003/".into())));
         assert_eq!(endpoint(" "), Ok(None));

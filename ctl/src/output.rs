@@ -357,7 +357,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers() {
+    fn byte_sizes_percentages_and_state_names_are_formatted_for_display() {
         assert_eq!(
             [0, 1023, 1024, 1536 << 20].map(bytes),
             ["0 B", "1023 B", "1.0 KiB", "1.5 GiB"]

@@ -230,14 +230,14 @@ mod tests {
     }
 
     #[test]
-    fn a_joint_membership_needs_both_majorities() {
+    fn agreeing_on_the_time_in_a_joint_membership_needs_a_majority_of_both_voter_sets() {
         let sets = [BTreeSet::from([1]), BTreeSet::from([1, 2, 3])];
         assert_eq!(agreed_ms(1, &clocks(&[NOW + YEAR, NOW, NOW]), &sets), None);
         assert_eq!(agreed_ms(1, &clocks(&[NOW, NOW]), &sets), Some(NOW));
     }
 
     #[test]
-    fn a_term_starts_at_the_agreed_or_the_previous_time_and_never_behind_the_log() {
+    fn new_leaders_clock_starts_at_the_agreed_or_previous_time_and_never_behind_the_log() {
         let known = clocks(&[NOW + YEAR, NOW]);
         for (agreed, previous, log, expected) in [
             (Some(NOW), None, NOW - YEAR, NOW),
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_provisional_time_steps_once_and_only_on_reports_of_its_term() {
+    fn leaders_provisional_clock_is_corrected_once_and_only_by_reports_from_its_term() {
         let years = |clock: &Clock| clock.now_ms().map(|ms| ms / YEAR);
         let clock = Clock::new(1);
         clock.record(2, 4, Some(1000 * YEAR));

@@ -258,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_unaccounted_time_counts_as_a_process_freeze() {
+    fn process_freeze_detection_excludes_time_spent_on_known_waits_and_computation() {
         let s = Duration::from_secs_f64;
         let cases = [
             (0.3, 0.0, None),

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_one_long_pause_is_a_stall() {
+    fn one_long_process_pause_is_a_stall_but_many_short_pauses_are_not() {
         let (mut timeline, mut now) = (Timeline::default(), Instant::now());
         for _ in 0..100 {
             now += MIN_STALL - TICK;

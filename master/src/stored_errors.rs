@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn signature_refusal_is_detected_by_text_only_if_there_is_no_cause() {
+    fn signature_refusal_is_detected_by_error_code_or_by_message_text_if_there_is_no_code() {
         let cause = |code: Code| Cause::new(code.name(), "");
         assert!(is_signature_refusal(
             Some(&cause(Code::SignatureRefused)),

@@ -71,7 +71,7 @@ mod tests {
     use std::pin::pin;
 
     #[tokio::test]
-    async fn enabled_waiter_is_woken_and_its_entry_is_removed_after_the_last_drop() {
+    async fn job_waiter_is_woken_and_its_entry_is_removed_when_the_last_waiter_is_dropped() {
         let waiters = JobWaiters::default();
         let job = JobId::parse("a").unwrap();
         let one = waiters.register(&job);

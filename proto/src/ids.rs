@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_ids() {
+    fn node_id_parses_only_as_a_valid_host_and_port() {
         for good in ["127.0.0.1:25001", "node-1.rack_2:1", "[::1]:65535"] {
             assert_eq!(NodeId::parse(good).unwrap().as_str(), good);
         }

@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_of_one_tier_are_spread_over_zones_and_then_racks() {
+    fn equally_ranked_nodes_are_chosen_across_zones_first_and_then_across_racks() {
         let places = [
             (0, "a", "1"),
             (1, "a", "1"),

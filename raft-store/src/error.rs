@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn fatal_keeps_the_first_failure_and_wakes_every_waiter() {
+    async fn fatal_error_cell_keeps_the_first_failure_and_wakes_every_waiter() {
         let fatal = Fatal::new();
         assert!(fatal.check().is_ok());
         let waiter = tokio::spawn({

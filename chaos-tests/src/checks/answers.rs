@@ -206,7 +206,7 @@ mod tests {
 
     /// A job's `waiting_for` changes with other jobs, so it is compared at the response's index.
     #[test]
-    fn waiting_for_is_compared_with_log_at_response_index() {
+    fn reported_wait_reason_of_a_job_is_checked_against_the_log_at_the_response_index() {
         const MOST: usize = mooncake_proto::MAX_ACQUISITIONS;
         let mut log = Log::new(1);
         let jobs: Vec<_> = (0..=MOST).map(|i| format!("job-{i}")).collect();

@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn coverage() {
+    fn most_covered_returns_the_maximum_number_of_overlapping_byte_ranges() {
         assert_eq!(most_covered(&[]), 0);
         assert_eq!(most_covered(&[(0, 4), (4, 8)]), 1);
         assert_eq!(most_covered(&[(0, 5), (4, 8), (4, 5), (6, 6)]), 3);

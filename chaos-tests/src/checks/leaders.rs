@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn elections_are_read_from_logs() {
+    fn elected_term_is_parsed_from_master_log_output_and_a_missing_term_is_an_error() {
         let log = "2026 INFO \u{1b}[2mraft\u{1b}[0m: this master was elected leader \u{1b}[3mterm\u{1b}[0m\u{1b}[2m=\u{1b}[0m12\nother\n";
         assert_eq!(Elected::in_log(2, log).unwrap(), [Elected { id: 2, term: 12 }]);
         assert!(Elected::in_log(2, "this master was elected leader").is_err());

@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dismissed_requires_exit_code_3_and_the_expected_log_message() {
+    fn master_counts_as_expelled_only_with_exit_code_3_and_the_expected_log_message() {
         let log = "ERROR A wiped master must come back as a new id: remove master 2";
         assert!(dismissed(Some(3), log, WIPED));
         assert!(!dismissed(Some(3), log, REMOVED));

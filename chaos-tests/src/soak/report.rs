@@ -538,7 +538,7 @@ mod tests {
     }
 
     #[test]
-    fn short_grace_round_without_down_node_is_reported_as_not_tried() {
+    fn soak_fails_if_no_node_went_down_in_a_round_with_a_short_grace_period() {
         let mut round = summarise(&options(1, false, true), &evidence(), vec![], 0);
         round.stale_reports = 1;
         let mut report = Report {
@@ -552,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn disturbance_without_staged_copy_is_reported_as_not_tried() {
+    fn soak_report_lists_a_fault_as_untested_if_no_copy_was_staged_after_it() {
         let mut evidence = evidence();
         evidence.copies[0].found.clear();
         let report = Report {
@@ -571,7 +571,7 @@ mod tests {
     }
 
     #[test]
-    fn soak_passes_only_with_rounds_stale_reports_and_no_errors() {
+    fn soak_passes_only_if_it_ran_rounds_exercised_stale_reports_and_had_no_errors() {
         assert!(!Report::default().is_good());
         let mut report = Report {
             rounds: vec![

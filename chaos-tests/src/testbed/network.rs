@@ -469,7 +469,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates() {
+    fn parse_rate_converts_units_to_bits_per_second_and_rejects_invalid_rates() {
         assert_eq!(parse_rate("400mbit"), Ok(400_000_000));
         assert_eq!(parse_rate("800kbit"), Ok(800_000));
         assert_eq!(parse_rate("9000"), Ok(9_000));

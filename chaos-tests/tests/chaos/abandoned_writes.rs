@@ -192,7 +192,7 @@ async fn after_a_stall_only_the_writes_that_arrived_before_its_end_are_refused()
 }
 
 #[tokio::test]
-async fn a_connection_that_was_idle_during_a_stall_takes_writes() -> Result<()> {
+async fn connection_that_was_idle_while_the_master_was_frozen_accepts_a_later_write() -> Result<()> {
     let cluster = single_master(false).await?;
     let mut idle = TcpStream::connect(cluster.http_address(0)).await?;
     cluster.masters[0].freeze()?;

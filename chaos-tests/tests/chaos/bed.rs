@@ -57,7 +57,7 @@ async fn reaches_within(bed: &mut Testbed, from: &str, to: &str, patience: Durat
 }
 
 #[tokio::test]
-async fn cuts_are_one_way_two_way_or_by_group_and_heal() -> Result<()> {
+async fn testbed_network_applies_and_heals_one_way_two_way_and_group_partitions() -> Result<()> {
     let mut bed = Testbed::prepare(bare(3)).await?;
     assert!(reaches(&mut bed, "m1", "m2").await?);
     let half = bed.network.cut("m1", "m2")?;

@@ -61,12 +61,12 @@ async fn passes(kind: BalancerKind) -> Result<()> {
 }
 
 #[tokio::test]
-async fn passes_through_haproxy() -> Result<()> {
+async fn failover_drill_passes_behind_haproxy() -> Result<()> {
     passes(BalancerKind::HaProxy).await
 }
 
 #[tokio::test]
-async fn passes_through_nginx() -> Result<()> {
+async fn failover_drill_passes_behind_nginx() -> Result<()> {
     passes(BalancerKind::Nginx).await
 }
 
@@ -149,7 +149,7 @@ async fn fails_if_a_route_of_the_nodes_is_closed_or_a_master_has_no_supervisor()
 }
 
 #[tokio::test]
-async fn is_incomplete_until_it_has_a_source_that_the_nodes_may_read() -> Result<()> {
+async fn drill_verdict_is_incomplete_without_a_source_that_the_nodes_may_read() -> Result<()> {
     let options = TestbedOptions {
         clients: 2,
         link: Some(20_000_000),
@@ -193,7 +193,8 @@ async fn is_incomplete_until_it_has_a_source_that_the_nodes_may_read() -> Result
 }
 
 #[tokio::test]
-async fn heals_on_ctrl_c_and_refuses_when_it_is_unsafe() -> Result<()> {
+async fn drill_undoes_its_fault_on_ctrl_c_and_refuses_to_run_unconfirmed_or_without_a_spare_master()
+-> Result<()> {
     let mut bed = start(BalancerKind::HaProxy).await?;
     let refusal = async |bed: &Testbed, flags: &[&str], says: &str| {
         let (code, _, error) = bed

@@ -111,7 +111,7 @@ impl Site {
 }
 
 #[tokio::test]
-async fn two_networks_download_once_each_despite_a_failover_and_can_repair() -> Result<()> {
+async fn two_separate_networks_download_once_each_across_a_failover_and_repair_from_peers() -> Result<()> {
     let mut site = Site::start(8, "5s").await?;
     site.split(4)?;
     for node in [0, 4] {
@@ -159,7 +159,7 @@ async fn two_networks_download_once_each_despite_a_failover_and_can_repair() -> 
 }
 
 #[tokio::test]
-async fn a_brief_outage_costs_no_download() -> Result<()> {
+async fn brief_partition_between_nodes_causes_no_second_download_from_the_source() -> Result<()> {
     let mut site = Site::start(2, "60s").await?;
     site.split(1)?;
     site.create_pin().await?;

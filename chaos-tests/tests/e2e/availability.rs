@@ -18,7 +18,7 @@ pub(crate) fn large(fleet: &Fleet, name: &str) -> Result<Version> {
 }
 
 #[tokio::test]
-async fn drain_keeps_the_pin_link_until_a_replacement_in_the_same_pool_has_one() -> Result<()> {
+async fn drain_keeps_a_pins_symlink_until_a_replacement_node_in_the_same_pool_has_its_own() -> Result<()> {
     let mut fleet = Fleet::start(&["--label=pool=a"]).await?;
     let v1 = large(&fleet, "m@v1")?;
     fleet
@@ -88,7 +88,7 @@ async fn pin_with_a_count_moves_off_a_node_that_cannot_fit_the_update() -> Resul
 }
 
 #[tokio::test]
-async fn a_pool_that_boots_node_by_node_keeps_its_pins_where_they_were() -> Result<()> {
+async fn pin_stays_on_its_node_when_a_stopped_pool_restarts_one_node_at_a_time() -> Result<()> {
     let mut fleet = Fleet::launch(1, "--node-grace-s=4", &["", ""]).await?;
     let (other, chat) = (
         fleet.stage("other@v1", &[0]).await?,
@@ -225,7 +225,7 @@ async fn source_with_wrong_content_is_not_read_again_until_a_manual_retry() -> R
 }
 
 #[tokio::test]
-async fn a_cordoned_node_keeps_what_it_has_and_gets_only_what_its_engines_use() -> Result<()> {
+async fn cordoned_node_keeps_its_models_and_receives_only_versions_that_its_engines_use() -> Result<()> {
     let mut fleet = Fleet::start(&["", NO_ACCESS]).await?;
     let v1 = fleet.pin("create --all", "m@v1", &[0, 1]).await?;
     fleet.ok("nodes cordon n1:1").await?;
@@ -276,7 +276,7 @@ async fn doctor_warns_of_an_evicting_store_that_pins_have_filled() -> Result<()>
 }
 
 #[tokio::test]
-async fn after_a_rollback_to_a_lost_version_every_new_node_falls_back() -> Result<()> {
+async fn new_nodes_link_the_available_version_after_a_rollback_to_an_unobtainable_one() -> Result<()> {
     let mut fleet = Fleet::start(&[""]).await?;
     let lost = fleet.pin("create --all", "m@1", &[0]).await?;
     let kept = fleet.pin("update", "m@2", &[0]).await?;

@@ -57,7 +57,7 @@ fn assert_wire(job: &Value, share: Range<f64>, base: Option<&str>) {
 }
 
 #[tokio::test]
-async fn deltas_follow_tensors_into_other_files_and_to_a_named_base() -> Result<()> {
+async fn delta_transfer_works_across_resharding_and_against_an_explicit_base_model() -> Result<()> {
     let (fleet, first) = (Fleet::start(&[ON; 4]).await?, Weights::synthetic(BYTES));
     let job = fleet.send(&fleet.weights("m@r1", &first, 1)?, "--all").await?;
     assert_wire(&job, 0.6..0.72, None);
@@ -151,7 +151,7 @@ async fn chosen_seed_has_the_delta_base_that_most_targets_have() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_path_is_read_by_the_node_that_listed_it_even_without_the_base() -> Result<()> {
+async fn node_that_listed_a_file_url_downloads_it_even_if_another_has_the_delta_base() -> Result<()> {
     let (fleet, weights) = (Fleet::start(&["", ""]).await?, Weights::synthetic(BYTES));
     for (id, command) in [("a", "distribute"), ("b", "pin create chat")] {
         let first = fleet.weights(&format!("{id}@r1"), &weights, 1)?;
@@ -222,7 +222,7 @@ async fn a_base_that_vanishes_in_mid_transfer_means_a_full_transfer() -> Result<
 }
 
 #[tokio::test]
-async fn nodes_without_compression_or_the_base_leave_the_others_their_deltas() -> Result<()> {
+async fn peers_still_get_deltas_when_some_nodes_lack_compression_or_the_base_version() -> Result<()> {
     let (fleet, weights) = (
         // `auto` sends raw blocks from a busy node, and these five share the cores.
         Fleet::start(&[ON, ON, ON, "--compression=off", ON]).await?,
@@ -261,7 +261,7 @@ async fn random_data_and_malformed_headers_are_sent_uncompressed() -> Result<()>
 }
 
 #[tokio::test]
-async fn the_seed_can_compress_and_eviction_spares_the_base() -> Result<()> {
+async fn chosen_seed_has_compression_enabled_and_the_delta_base_is_not_evicted() -> Result<()> {
     let evicts = "--evict --max-store-size=20MiB";
     let fleet = Fleet::start(&["--compression=off", evicts, evicts]).await?;
     let weights = Weights::synthetic(BYTES);

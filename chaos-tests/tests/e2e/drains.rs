@@ -98,7 +98,7 @@ async fn a_drain_replaces_its_own_rotten_copy_from_the_source() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_drain_moves_only_the_versions_that_a_pin_keeps() -> Result<()> {
+async fn drain_replicates_a_pins_current_and_previous_versions_but_not_older_ones() -> Result<()> {
     let mut fleet = Fleet::start(&[""]).await?;
     let v1 = fleet.pin("create --count=1", "m@v1", &[0]).await?;
     let v2 = fleet.pin("update", "m@v2", &[0]).await?;
@@ -113,7 +113,7 @@ async fn a_drain_moves_only_the_versions_that_a_pin_keeps() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_refused_removal_names_the_other_stopped_holder() -> Result<()> {
+async fn refused_node_removal_names_the_other_stopped_node_that_has_the_model() -> Result<()> {
     let mut fleet = Fleet::start(&["", ""]).await?;
     fleet.stage("m@r1", &[0, 1]).await?;
     fleet.stop(0).await?;

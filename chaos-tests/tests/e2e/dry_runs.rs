@@ -93,7 +93,7 @@ async fn dry_run_of_a_pin_file_checks_each_pool_that_gets_the_same_version() -> 
 }
 
 #[tokio::test]
-async fn count_skips_a_full_node_without_eviction_even_if_it_would_improve_the_spread() -> Result<()> {
+async fn node_selection_by_count_skips_a_full_node_even_if_it_would_add_another_rack() -> Result<()> {
     let full = format!("{FITS_ONE} --label=rack=z");
     let fleet = Fleet::start(&["--label=rack=a", "--label=rack=a", &full]).await?;
     fleet.stage("old@r1", &[0, 2]).await?;

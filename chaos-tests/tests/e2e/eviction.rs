@@ -98,7 +98,7 @@ async fn keep_last_copy_protects_the_old_versions_of_a_pin() -> Result<()> {
 }
 
 #[tokio::test]
-async fn an_old_version_stays_protected_if_a_job_asked_for_it() -> Result<()> {
+async fn last_copy_of_an_old_pin_version_is_not_evicted_if_a_job_also_requested_it() -> Result<()> {
     let fleet = Fleet::start(&[EVICTS_FOURTH]).await?;
     let before = fleet.stage("m@v1", &[0]).await?;
     fleet
@@ -113,7 +113,7 @@ async fn an_old_version_stays_protected_if_a_job_asked_for_it() -> Result<()> {
 }
 
 #[tokio::test]
-async fn models_get_explains_each_copy() -> Result<()> {
+async fn models_get_shows_why_each_copy_exists_and_what_prevents_its_eviction() -> Result<()> {
     let fleet = Fleet::start(&["--evict", "", "--evict"]).await?;
     fleet.pin("create --to=n0:1", "m@v1", &[0]).await?;
     fleet.pin("update", "m@v2", &[0]).await?;
@@ -281,7 +281,7 @@ async fn pin_cancels_a_deletion_that_a_lease_has_blocked() -> Result<()> {
 }
 
 #[tokio::test]
-async fn an_update_needs_no_space_for_the_files_that_it_clones() -> Result<()> {
+async fn pin_update_needs_no_disk_space_for_unchanged_files_that_it_reflinks() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mount = crate::direct_io::Mount::new(dir.path(), "xfs")?;
     let options = mooncake_testbed::ClusterOptions {

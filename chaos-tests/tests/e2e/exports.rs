@@ -180,7 +180,7 @@ async fn source_that_differs_from_its_lock_is_refused_until_the_lock_is_removed(
 }
 
 #[tokio::test]
-async fn export_warns_of_pushes_and_of_older_pins_and_refuses_a_held_update() -> Result<()> {
+async fn pin_export_warns_of_pushed_and_old_format_pins_and_fails_while_an_update_is_held() -> Result<()> {
     let fleet = Fleet::launch(1, "--max-cluster-version=21", &["--allow-source=push://"]).await?;
     let [a, b] = [model(&fleet, "a")?, model(&fleet, "b")?].map(|path| path.display().to_string());
     for command in [

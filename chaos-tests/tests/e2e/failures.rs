@@ -234,7 +234,7 @@ fn moving(job: &Value) -> bool {
 }
 
 #[tokio::test]
-async fn cancel_stops_what_no_other_job_wants() -> Result<()> {
+async fn canceling_a_job_does_not_interrupt_a_download_that_another_job_needs() -> Result<()> {
     let mut bed = Bed::start("cancel", &[("a.bin", 16 << 20)], None).await?;
     bed.source.hold_at(8 << 20);
 

@@ -159,7 +159,7 @@ async fn vllm_follows_switches_failures_and_restarts() -> Result<()> {
 }
 
 #[tokio::test]
-async fn adapters_are_replaced_whatever_their_shapes_and_a_wrong_key_is_explained() -> Result<()> {
+async fn lora_adapter_of_another_size_is_reloaded_and_a_missing_admin_key_is_explained() -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS]).await?;
     let ((sglang, one), (vllm, other)) = (engine::start("base").await?, engine::start("base").await?);
     let _follow = [
@@ -184,7 +184,7 @@ async fn adapters_are_replaced_whatever_their_shapes_and_a_wrong_key_is_explaine
 }
 
 #[tokio::test]
-async fn a_command_gets_values_as_text_and_without_one_each_version_is_printed() -> Result<()> {
+async fn follow_passes_model_paths_to_its_exec_command_or_prints_them_if_it_has_none() -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS]).await?;
     let script = r#"echo "$MOONCAKE_PIN <$MOONCAKE_PREVIOUS_PATH> <$MOONCAKE_MODEL_PATH> ${MOONCAKE_NEEDS_RESTART:+restart}.""#;
     let (command, plain) = (
@@ -227,7 +227,7 @@ async fn loaded_version_is_kept_after_it_leaves_the_pin_and_follow_is_killed() -
 }
 
 #[tokio::test]
-async fn vllm_serves_again_after_a_refusal_a_signal_and_a_kill() -> Result<()> {
+async fn vllm_is_unpaused_after_a_refused_reload_and_after_follow_is_terminated_or_killed() -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS]).await?;
     let v1 = fleet.first_version("--keep=5").await?;
     let (engine, url) = engine::start(&v1).await?;
@@ -350,7 +350,7 @@ async fn sglang_is_out_of_service_only_while_its_weights_are_unknown() -> Result
 }
 
 #[tokio::test]
-async fn a_sleeping_vllm_is_left_alone() -> Result<()> {
+async fn follow_does_not_reload_a_sleeping_vllm_until_it_wakes() -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS]).await?;
     let (engine, url) = engine::start(&fleet.first_version("").await?).await?;
     engine.lock().settings = json!({"vllm_config": {"model_config": {"enable_sleep_mode": true}}});
@@ -376,7 +376,7 @@ async fn a_sleeping_vllm_is_left_alone() -> Result<()> {
 }
 
 #[tokio::test]
-async fn exec_command_is_told_when_its_restart_undoes_a_failed_update() -> Result<()> {
+async fn exec_command_gets_the_restart_reason_when_a_failed_update_is_reverted() -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS]).await?;
     let v1 = fleet.first_version("").await?;
     let script =

@@ -7,7 +7,7 @@ use std::fs;
 const COMMIT: &str = "82748cf0123456789abcdef0123456789abcdef0";
 
 #[tokio::test]
-async fn guessed_commands_for_health_backups_and_nodes_work_or_name_the_right_one() -> Result<()> {
+async fn commonly_guessed_cli_commands_work_or_suggest_the_correct_command() -> Result<()> {
     let fleet = Fleet::start(&["", ""]).await?;
     assert!(fleet.ctl("status").await?.1.contains("quorum"));
     fleet.fails("cluster", 0, "leader").await?;
@@ -119,7 +119,7 @@ async fn error_messages_lead_to_the_commands_that_delete_an_old_version() -> Res
 }
 
 #[tokio::test]
-async fn held_update_can_be_a_canarys_source_and_survives_previews_and_apply() -> Result<()> {
+async fn held_update_can_be_deployed_to_a_canary_pin_and_stays_held_after_dry_runs_and_apply() -> Result<()> {
     let fleet = Fleet::start(&[""]).await?;
     fleet.pin("create --all", "m@v1", &[0]).await?;
     let v2 = fleet.version("m@v2")?;

@@ -54,7 +54,7 @@ async fn labels_survive_a_wiped_disk_since_cluster_version_22() -> Result<()> {
 
 /// Nothing reads the files here, so their access times show no use, as under `noatime`.
 #[tokio::test]
-async fn a_model_that_was_asked_for_is_evicted_last() -> Result<()> {
+async fn model_requested_with_the_wait_command_is_evicted_after_idle_models() -> Result<()> {
     let fleet = Fleet::start(&["", "--max-store-size=1280KiB --evict"]).await?;
     let used = fleet.stage("used@r1", &[0, 1]).await?;
     let mut idle = fleet.stage("idle0@r1", &[0, 1]).await?;

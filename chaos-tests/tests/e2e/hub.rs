@@ -268,7 +268,7 @@ async fn hub_endpoint_handles_ranges_bad_requests_and_edited_files() -> Result<(
 }
 
 #[tokio::test]
-async fn links_and_main_follow_the_pin_and_are_removed_with_the_model() -> Result<()> {
+async fn symlinks_and_hub_main_ref_track_the_pinned_version_and_are_removed_on_deletion() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let models =
         ["r1", "r2"].map(|revision| Model::create(&dir.path().join(revision), "m", &[("w", 1000)]).unwrap());

@@ -431,7 +431,7 @@ async fn edit_is_detected_on_a_file_system_with_whole_second_timestamps() -> Res
 }
 
 #[tokio::test]
-async fn the_hub_cache_shares_the_file_of_the_version_in_use() -> Result<()> {
+async fn hub_cache_hard_links_the_file_of_the_current_version_after_update_and_rollback() -> Result<()> {
     let fleet = Fleet::start(&["--hub-cache"]).await?;
     let old = fleet.pin("create --all", "m@1", &[0]).await?;
     let new = fleet.sources.join("m-2");
@@ -457,7 +457,7 @@ async fn the_hub_cache_shares_the_file_of_the_version_in_use() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_deletion_leaves_only_what_another_user_added() -> Result<()> {
+async fn model_deletion_removes_all_files_except_those_that_another_user_added() -> Result<()> {
     let mut fleet = Fleet::start(&["", ""]).await?;
     let version = fleet.stage("m@1", &[0]).await?;
     let copy = fleet.copy(0, &version);

@@ -59,7 +59,7 @@ async fn pins_follow_labels_across_restarts() -> Result<()> {
 }
 
 #[tokio::test]
-async fn bad_labels_change_nothing() -> Result<()> {
+async fn invalid_label_requests_are_rejected_without_changing_any_label() -> Result<()> {
     let fleet = Fleet::start(&[""]).await?;
     fleet
         .fails("nodes label n0:1 pool", 2, "expected KEY=VALUE")

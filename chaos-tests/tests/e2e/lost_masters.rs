@@ -86,7 +86,8 @@ async fn a_follower_whose_disk_was_rolled_back_stops_and_is_named() -> Result<()
 }
 
 #[tokio::test]
-async fn links_outlive_all_masters_and_repair_and_deletion_work_afterwards() -> Result<()> {
+async fn pin_symlinks_survive_loss_of_all_masters_and_the_rebuilt_cluster_repairs_and_deletes() -> Result<()>
+{
     let mut fleet = Fleet::launch(1, crate::fleet::SHORT_GRACE, &["", "", ""]).await?;
     let all = [0, 1, 2];
     let pinned = fleet.pin("create --all", "m@1", &all).await?;
@@ -142,7 +143,7 @@ async fn links_outlive_all_masters_and_repair_and_deletion_work_afterwards() -> 
 }
 
 #[tokio::test]
-async fn a_version_with_an_inherited_link_is_deleted_only_after_the_link() -> Result<()> {
+async fn version_is_not_deleted_while_a_pin_symlink_from_a_lost_cluster_points_to_it() -> Result<()> {
     let mut fleet = Fleet::start(&[""]).await?;
     let pinned = fleet.pin("create --all", "m@1", &[0]).await?;
     fleet

@@ -11,7 +11,7 @@ async fn node_ids(fleet: &Fleet) -> Result<Vec<Value>> {
 }
 
 #[tokio::test]
-async fn a_retry_selects_its_nodes_again() -> Result<()> {
+async fn job_retry_evaluates_its_node_selector_against_the_current_nodes() -> Result<()> {
     let pool = "--label=pool=a";
     let mut fleet = Fleet::start(&[pool, pool, ""]).await?;
     let jobs = [
@@ -90,7 +90,7 @@ async fn remove_down_for_spares_live_nodes_and_only_copies() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_new_disk_under_an_old_id_inherits_nothing() -> Result<()> {
+async fn node_that_rejoins_with_an_empty_disk_loses_its_drain_flag_and_recorded_copies() -> Result<()> {
     let mut fleet = Fleet::start(&["", ""]).await?;
     let pinned = fleet.pin("create --all", "m@v1", &[0, 1]).await?;
     fleet.stage("other@r1", &[0, 1]).await?;

@@ -152,7 +152,7 @@ impl Hubs {
 }
 
 #[tokio::test]
-async fn name_moves_only_when_a_request_asks_for_that_name() -> Result<()> {
+async fn branch_or_tag_moves_to_a_new_commit_only_when_a_request_names_it() -> Result<()> {
     let hubs = Hubs::start(1, &["", ""]).await?;
     let (fleet, old) = (&hubs.fleet, hubs.push("main", MODEL));
     fleet.ok("distribute hf://Org/m --to=n0:1 --watch").await?;
@@ -188,7 +188,7 @@ async fn name_moves_only_when_a_request_asks_for_that_name() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_failed_distribution_moves_no_name_and_a_node_keeps_its_names_without_masters() -> Result<()> {
+async fn failed_job_does_not_move_main_and_a_node_resolves_main_without_masters() -> Result<()> {
     let mut hubs = Hubs::start(1, &[""]).await?;
     let (r1, r2) = (
         hubs.fleet.stage("m@r1", &[0]).await?,
@@ -217,7 +217,7 @@ async fn a_failed_distribution_moves_no_name_and_a_node_keeps_its_names_without_
 }
 
 #[tokio::test]
-async fn name_of_a_failed_job_moves_with_its_retry_but_not_with_another_tag() -> Result<()> {
+async fn branch_of_a_failed_job_moves_on_retry_but_not_when_its_commit_is_distributed_by_id() -> Result<()> {
     let hubs = Hubs::start(1, &["--max-store-size=5MiB"]).await?;
     let (fleet, old) = (&hubs.fleet, hubs.push("main", MODEL));
     fleet.ok("distribute hf://Org/m --all --watch").await?;
@@ -303,7 +303,7 @@ async fn a_subset_without_weights_does_not_displace_a_complete_main() -> Result<
 }
 
 #[tokio::test]
-async fn a_node_keeps_the_names_that_a_restore_loses() -> Result<()> {
+async fn node_still_serves_branches_and_tags_that_a_restored_backup_lacks() -> Result<()> {
     let mut hubs = Hubs::start(1, &[""]).await?;
     let backup = hubs.fleet.cluster.dir().join("backup.mcb");
     hubs.fleet
@@ -326,7 +326,7 @@ async fn a_node_keeps_the_names_that_a_restore_loses() -> Result<()> {
 }
 
 #[tokio::test]
-async fn subsets_appear_together_and_a_client_remembers_no_partial_listing() -> Result<()> {
+async fn file_subsets_of_a_commit_are_served_together_and_clients_cache_no_partial_listing() -> Result<()> {
     let hubs = Hubs::start(1, &[""]).await?;
     let (fleet, commit) = (
         &hubs.fleet,
@@ -412,7 +412,7 @@ async fn every_command_accepts_the_names_that_others_print() -> Result<()> {
 }
 
 #[tokio::test]
-async fn the_label_of_a_commit_does_not_mean_its_subset() -> Result<()> {
+async fn version_label_resolves_to_the_whole_commit_rather_than_a_file_subset_of_it() -> Result<()> {
     let hubs = Hubs::start(1, &[""]).await?;
     let (fleet, commit) = (
         &hubs.fleet,
@@ -503,7 +503,7 @@ async fn idle_connections_are_closed_to_admit_a_new_one() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_pin_shows_and_takes_a_version_as_it_was_typed() -> Result<()> {
+async fn pin_commands_show_and_accept_a_version_by_the_tag_that_the_user_typed() -> Result<()> {
     let hubs = Hubs::start(1, &[""]).await?;
     let (fleet, tags) = (&hubs.fleet, ["v2", "v3"]);
     let [old, new] = tags.map(|tag| format!("{REPO}@{tag} ({:.7})", hubs.push(tag, MODEL)));

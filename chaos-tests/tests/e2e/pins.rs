@@ -140,7 +140,7 @@ async fn late_nodes_and_lost_copies_are_supplied_by_peers_across_a_failover() ->
 }
 
 #[tokio::test]
-async fn an_update_passes_a_dead_node_and_a_rollback_moves_no_bytes() -> Result<()> {
+async fn pin_update_does_not_wait_for_a_dead_node_and_rollback_transfers_no_data() -> Result<()> {
     let mut fleet = Fleet::start(&[crate::fleet::SHORT_GRACE]).await?;
     fleet
         .ctl("pin create p SOURCE --revision v1 --all --watch", 0, "3 of 3")

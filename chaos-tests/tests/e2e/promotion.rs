@@ -37,7 +37,7 @@ async fn a_held_update_waits_through_a_failover_until_it_is_promoted() -> Result
 }
 
 #[tokio::test]
-async fn min_ready_switches_without_a_full_node_which_keeps_its_link() -> Result<()> {
+async fn min_ready_lets_an_update_take_effect_while_a_full_node_keeps_its_old_symlink() -> Result<()> {
     let fleet = Fleet::start(&["", "", FITS_ONE]).await?;
     let (v1, v2) = (
         fleet.pin("create --all", "m@v1", &[0, 1, 2]).await?,
@@ -62,7 +62,7 @@ async fn min_ready_switches_without_a_full_node_which_keeps_its_link() -> Result
 }
 
 #[tokio::test]
-async fn one_of_several_quick_updates_finishes_and_the_newest_follows() -> Result<()> {
+async fn rapid_pin_updates_deploy_one_already_in_progress_and_then_only_the_newest() -> Result<()> {
     let mut fleet = Fleet::start(&["", SLOW]).await?;
     fleet.pin("create --all --seed=n0:1", "m@v0", &[0, 1]).await?;
     for name in ["v1", "v2"] {
@@ -168,7 +168,7 @@ async fn an_update_that_drops_the_model_id_warns() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_long_poll_and_the_metrics_follow_a_pin() -> Result<()> {
+async fn metrics_count_a_pins_ready_nodes_and_a_long_poll_returns_when_the_pin_changes() -> Result<()> {
     let mut fleet = Fleet::start(&[""]).await?;
     let v1 = fleet.version("m@v1")?;
     fleet.ok(&format!("pin create chat {v1} --count=2")).await?;

@@ -397,7 +397,7 @@ async fn a_push_goes_to_the_pins_own_nodes_and_succeeds_although_they_are_full()
 }
 
 #[tokio::test]
-async fn a_push_ends_if_a_later_one_replaces_it_before_its_second_copy() -> Result<()> {
+async fn push_waiting_for_a_second_replica_exits_when_a_later_push_replaces_its_version() -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS, crate::fleet::FITS_ONE]).await?;
     let (large, small) = (
         fleet.noise("large")?,

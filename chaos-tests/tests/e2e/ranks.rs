@@ -97,7 +97,7 @@ async fn download_in_long_parts_yields_without_fetching_a_byte_twice() -> Result
 }
 
 #[tokio::test]
-async fn stalled_source_of_a_higher_rank_blocks_nothing() -> Result<()> {
+async fn stalled_high_priority_download_does_not_block_a_lower_priority_job() -> Result<()> {
     let fleet = Fleet::start(&[""]).await?;
     fleet.source.hold_at(1 << 20);
     let (low, high) = (version(&fleet, "low")?, version(&fleet, "high")?);
@@ -146,7 +146,8 @@ async fn blocked_download_releases_its_slot_and_regains_it_when_unblocked() -> R
 }
 
 #[tokio::test]
-async fn ninth_download_names_the_limit_that_queues_it_and_higher_priority_overtakes() -> Result<()> {
+async fn download_over_the_node_limit_is_queued_with_a_reason_and_higher_priority_overtakes_it() -> Result<()>
+{
     let mut fleet = Fleet::start(&["--max-transfers=4"]).await?;
     let small = |name: &str| Version::create(&fleet.sources, &format!("{name}@r1"), &[("w.dat", 1 << 10)]);
     let (ninth, urgent) = (small("ninth")?, small("urgent")?);
@@ -206,7 +207,7 @@ async fn node_choice_for_a_count_accounts_for_queued_transfers() -> Result<()> {
 }
 
 #[tokio::test]
-async fn new_node_stays_in_its_zone_and_follows_a_later_label() -> Result<()> {
+async fn new_node_fetches_from_peers_in_its_zone_even_if_it_is_labeled_mid_transfer() -> Result<()> {
     let mut fleet = Fleet::start(&["--label=zone=a", "--label=topology.kubernetes.io/zone=b"]).await?;
     let version = version(&fleet, "chat")?;
     fleet

@@ -80,7 +80,7 @@ async fn model_use_survives_failover_and_restart_without_raft_log_entries() -> R
 }
 
 #[tokio::test]
-async fn a_prune_spares_what_is_open_locked_or_rolled_back_to() -> Result<()> {
+async fn prune_keeps_versions_that_are_open_locked_or_recently_distributed_again() -> Result<()> {
     let fleet = Fleet::start(&["", ""]).await?;
     let versions = fleet.nightly(6, &[0, 1]).await?;
     fleet.ok("distribute m@r3 --all --watch").await?;
@@ -189,7 +189,7 @@ async fn a_prune_fails_and_names_a_node_that_cannot_see_open_files() -> Result<(
 }
 
 #[tokio::test]
-async fn subsets_of_a_directory_are_one_version() -> Result<()> {
+async fn prune_counts_file_subsets_of_the_same_directory_contents_as_one_version() -> Result<()> {
     let fleet = Fleet::start(&["--allow-source=push://"]).await?;
     let directory = fleet.sources.join("m");
     fs::create_dir(&directory)?;

@@ -77,7 +77,7 @@ impl Mirror {
 }
 
 #[tokio::test]
-async fn more_jobs_do_not_interrupt_a_slow_source() -> Result<()> {
+async fn new_jobs_for_the_same_model_do_not_restart_a_download_from_a_slow_source() -> Result<()> {
     let (mut bed, mirror) = start("slow").await?;
     for job in 0..12 {
         mirror
@@ -90,7 +90,7 @@ async fn more_jobs_do_not_interrupt_a_slow_source() -> Result<()> {
 }
 
 #[tokio::test]
-async fn download_moves_after_a_timeout_or_a_long_pause_and_spends_no_attempt() -> Result<()> {
+async fn download_moves_to_another_seed_after_a_timeout_or_long_pause_and_counts_no_failure() -> Result<()> {
     let moves = async |path: &str| {
         let (mut bed, mirror) = start(&format!("moves-{path}")).await?;
         mirror.create(&mut bed, "first", path, 0).await?;

@@ -297,7 +297,7 @@ async fn a_directory_a_file_and_a_url_need_no_manifest() -> Result<()> {
 }
 
 #[tokio::test]
-async fn checksum_spellings_are_verified_and_near_misses_refused() -> Result<()> {
+async fn bsd_style_checksum_is_verified_and_a_digest_of_the_wrong_length_is_rejected() -> Result<()> {
     let mut bed = Bed::start("spelling", &[("w.bin", 1000)], None).await?;
     let mut body = bed.request("spelling", 0, &[0])?;
     body["manifest"]["files"][0]["checksum"] = json!("a".repeat(63));

@@ -109,7 +109,7 @@ async fn a_restored_master_serves_only_once_the_former_quorum_has_stopped() -> R
 }
 
 #[tokio::test]
-async fn earlier_masters_do_not_stop_a_recovered_one_and_the_split_is_named() -> Result<()> {
+async fn recovered_master_keeps_serving_when_old_masters_return_and_doctor_reports_the_split() -> Result<()> {
     let mut fleet = Fleet::launch(3, "", &[""]).await?;
     recover_first_master(&mut fleet).await?;
     wait_sessions(&fleet, 0, 1).await?;
@@ -139,7 +139,7 @@ async fn earlier_masters_do_not_stop_a_recovered_one_and_the_split_is_named() ->
 }
 
 #[tokio::test]
-async fn a_wiped_master_that_started_first_stops_and_its_nodes_return() -> Result<()> {
+async fn wiped_master_exits_when_the_other_masters_start_and_its_nodes_rejoin_them() -> Result<()> {
     let mut fleet = Fleet::launch(1, "", &[""]).await?;
     let pinned = fleet.pin("create --all", "m@1", &[0]).await?;
     for _ in 0..2 {
@@ -162,7 +162,7 @@ async fn a_wiped_master_that_started_first_stops_and_its_nodes_return() -> Resul
 }
 
 #[tokio::test]
-async fn a_recovery_that_no_node_has_joined_gives_way_to_the_former_quorum() -> Result<()> {
+async fn recovered_masters_without_nodes_exit_when_the_former_quorum_returns() -> Result<()> {
     let mut fleet = Fleet::launch(3, "", &[""]).await?;
     fleet.cluster.clients[0].kill();
     recover_first_master(&mut fleet).await?;
@@ -191,7 +191,7 @@ async fn a_recovery_that_no_node_has_joined_gives_way_to_the_former_quorum() -> 
 }
 
 #[tokio::test]
-async fn two_epochs_that_both_have_nodes_keep_serving_and_report_the_split() -> Result<()> {
+async fn old_and_recovered_clusters_that_both_have_nodes_keep_serving_and_report_the_split() -> Result<()> {
     let mut fleet = Fleet::launch(3, "", &["", ""]).await?;
     fleet.cluster.clients[1].kill();
     recover_first_master(&mut fleet).await?;
@@ -220,7 +220,7 @@ async fn two_epochs_that_both_have_nodes_keep_serving_and_report_the_split() -> 
 }
 
 #[tokio::test]
-async fn one_node_that_knows_both_epochs_makes_both_report_the_split() -> Result<()> {
+async fn old_and_restored_masters_both_report_the_split_if_one_node_has_both_addresses() -> Result<()> {
     for (of_earlier, of_later) in [(&[0, 1][..], &[1][..]), (&[0], &[0, 1])] {
         let mut fleet = Fleet::launch(1, "", &["", ""]).await?;
         let backup = fleet.cluster.dir().join("backup.mcb");
@@ -257,7 +257,7 @@ async fn one_node_that_knows_both_epochs_makes_both_report_the_split() -> Result
 }
 
 #[tokio::test]
-async fn earlier_masters_without_nodes_are_superseded_and_can_be_chosen_again() -> Result<()> {
+async fn old_masters_without_nodes_report_being_superseded_until_one_is_force_recovered() -> Result<()> {
     for flags in ["", "--max-cluster-version=21"] {
         let mut fleet = Fleet::launch(3, flags, &[""]).await?;
         recover_first_master(&mut fleet).await?;
@@ -285,7 +285,7 @@ async fn earlier_masters_without_nodes_are_superseded_and_can_be_chosen_again() 
 }
 
 #[tokio::test]
-async fn backup_without_a_cluster_identity_regains_its_nodes_on_a_removed_master() -> Result<()> {
+async fn nodes_rejoin_a_removed_master_restored_from_a_backup_without_a_cluster_identity() -> Result<()> {
     let mut fleet = crate::upgrade::unpack("a31f5c9").await?;
     let backup = fleet.cluster.dir().join("backup.mcb");
     fleet.start_masters().await?;
@@ -317,7 +317,7 @@ async fn backup_without_a_cluster_identity_regains_its_nodes_on_a_removed_master
 }
 
 #[tokio::test]
-async fn node_returns_from_a_wiped_masters_cluster_and_a_new_node_joins_the_majority() -> Result<()> {
+async fn node_leaves_a_wiped_master_for_its_old_cluster_and_a_new_node_joins_the_majority() -> Result<()> {
     let mut fleet = Fleet::launch(3, "", &[""]).await?;
     fleet.pin("create --all", "m@1", &[0]).await?;
     fleet.cluster.masters.iter_mut().for_each(|master| master.kill());

@@ -326,7 +326,7 @@ async fn both_ends_of_every_channel_refuse_bad_certificates() -> Result<()> {
 }
 
 #[tokio::test]
-async fn the_key_exchange_is_post_quantum_unless_the_caller_has_none() -> Result<()> {
+async fn tls_key_exchange_is_post_quantum_if_the_client_offers_it() -> Result<()> {
     let (mut cluster, pki) = prepare(1, 0).await?;
     cluster.start_all().await?;
     let mut roots = RootCertStore::empty();

@@ -274,7 +274,7 @@ async fn every_route_requires_its_role_on_every_master() -> Result<()> {
 }
 
 #[tokio::test]
-async fn creation_and_revocation_apply_on_every_master_and_survive_restarts() -> Result<()> {
+async fn token_creation_and_revocation_apply_on_every_master_and_survive_restarts() -> Result<()> {
     let mut bed = Fixture::secured(3).await?;
     let leader = bed.cluster.leader().await?;
     let follower = (leader + 1) % 3;
@@ -340,7 +340,7 @@ async fn a_request_in_progress_is_refused_after_its_token_is_revoked() -> Result
 }
 
 #[tokio::test]
-async fn creation_is_validated_and_can_be_retried_with_a_hash() -> Result<()> {
+async fn token_creation_is_validated_and_is_idempotent_if_the_caller_supplies_the_hash() -> Result<()> {
     let bed = Fixture::secured(1).await?;
     let secret = "generated-by-the-caller";
     let hash = Digest::sha256(secret.as_bytes()).to_string();
@@ -467,7 +467,8 @@ async fn the_admin_file_is_validated_and_rotates_without_a_restart() -> Result<(
 }
 
 #[tokio::test]
-async fn an_open_cluster_refuses_other_sites_and_is_closed_by_a_rolling_restart() -> Result<()> {
+async fn anonymous_cluster_refuses_cross_origin_requests_and_a_rolling_restart_enables_tokens() -> Result<()>
+{
     let mut bed = Fixture::prepare(3).await?;
     for master in &mut bed.cluster.masters {
         master.args_mut().push("--allow-anonymous".into());

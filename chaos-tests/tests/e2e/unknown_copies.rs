@@ -32,7 +32,7 @@ async fn delete(fleet: &Fleet, name: &str, node: usize, version: &Version) -> Re
 }
 
 #[tokio::test]
-async fn copies_made_after_a_backup_are_evicted_down_to_the_last_one() -> Result<()> {
+async fn copies_missing_from_a_restored_backup_are_evictable_except_for_the_last_copy() -> Result<()> {
     let mut fleet = Fleet::start(&[EVICTS, EVICTS]).await?;
     let later = forget_by_restore(&mut fleet, &[0, 1]).await?;
     assert!(fleet.ok("models list").await?.contains("later"));
@@ -75,7 +75,7 @@ async fn a_removed_node_returns_with_a_model_that_was_deleted_meanwhile() -> Res
 }
 
 #[tokio::test]
-async fn a_restored_pin_can_be_updated_to_the_version_that_its_nodes_have() -> Result<()> {
+async fn pin_restored_from_a_backup_updates_to_an_already_staged_version_without_a_download() -> Result<()> {
     let mut fleet = Fleet::start(&["", ""]).await?;
     let v1 = fleet.pin("create --all", "m@v1", &[0, 1]).await?;
     let backup = fleet.cluster.dir().join("backup.mcb");
@@ -99,7 +99,8 @@ async fn a_restored_pin_can_be_updated_to_the_version_that_its_nodes_have() -> R
 }
 
 #[tokio::test]
-async fn a_returning_copy_with_other_content_is_listed_and_kept_until_deleted() -> Result<()> {
+async fn rejoining_nodes_copy_with_conflicting_content_is_listed_as_failed_and_kept_until_deleted()
+-> Result<()> {
     let mut fleet = Fleet::start(&["", ""]).await?;
     let old = fleet.stage("m@r1", &[1]).await?;
     fleet.stop(1).await?;

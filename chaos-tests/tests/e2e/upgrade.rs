@@ -311,12 +311,12 @@ async fn a_backup_of_63c6374_restores_with_steps_and_reload_limit() -> Result<()
 }
 
 #[tokio::test]
-async fn data_directories_of_a31f5c9_open_with_a_good_version() -> Result<()> {
+async fn data_directories_of_a31f5c9_open_with_the_known_good_version_of_a_pin() -> Result<()> {
     check_good_version(&mut unpack("a31f5c9").await?).await
 }
 
 #[tokio::test]
-async fn a_backup_of_a31f5c9_restores_with_a_good_version() -> Result<()> {
+async fn a_backup_of_a31f5c9_restores_with_the_known_good_version_of_a_pin() -> Result<()> {
     check_good_version(&mut restore("a31f5c9").await?).await
 }
 
@@ -341,7 +341,7 @@ async fn a_backup_of_d58acf2_restores_with_all_its_state() -> Result<()> {
 }
 
 #[tokio::test]
-async fn holding_cluster_version_below_21_refuses_the_start_only_for_data_below_21() -> Result<()> {
+async fn max_cluster_version_below_21_prevents_startup_only_if_the_data_is_also_below_21() -> Result<()> {
     let hold = ["--max-cluster-version=18".to_owned()];
     let mut fleet = unpack("a31f5c9").await?;
     let before = log::read(&fleet.cluster.data_dirs[0], DEFAULT_CLUSTER_ID, 1).await?;

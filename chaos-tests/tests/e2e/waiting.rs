@@ -50,7 +50,7 @@ async fn cancel(fleet: &Fleet, id: &str) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_seed_that_is_not_needed_waits_for_the_running_download() -> Result<()> {
+async fn seed_of_a_second_job_waits_for_the_node_that_already_downloads_the_model() -> Result<()> {
     let mut fleet = Fleet::start(&["", ""]).await?;
     fleet.source.hold_at(0);
     let source = fleet.over_http(&fleet.version("a@1")?);
@@ -255,7 +255,7 @@ async fn waiting_reasons_name_space_checks_and_unavailable_nodes() -> Result<()>
 }
 
 #[tokio::test]
-async fn a_pin_and_wait_show_progress_and_max_wait_ends_only_the_wait() -> Result<()> {
+async fn pin_and_wait_commands_show_progress_and_the_download_continues_after_max_wait() -> Result<()> {
     let fleet = crate::fleet::Fleet::start(&["--download-limit=2MiB"]).await?;
     let version = crate::fleet::Version::create(&fleet.sources, "m@r1", &[("w.bin", 24 << 20)])?;
     fleet
@@ -293,7 +293,7 @@ async fn a_pin_and_wait_show_progress_and_max_wait_ends_only_the_wait() -> Resul
 }
 
 #[tokio::test]
-async fn max_wait_bounds_apply_and_push_and_wait_names_a_pin_that_omits_its_node() -> Result<()> {
+async fn apply_and_push_stop_waiting_at_max_wait_and_wait_reports_a_pin_for_other_nodes() -> Result<()> {
     let fleet = Fleet::start(&["--allow-source=push://", "--download-limit=2MiB"]).await?;
     let version = Version::create(&fleet.sources, "m@r1", &[("w.bin", 24 << 20)])?;
     let push = format!("push {version} --pin=pushed --all --seed=n0:1 --watch --max-wait=100ms");

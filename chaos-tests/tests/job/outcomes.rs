@@ -108,7 +108,7 @@ async fn every_kind_of_digest_is_verified() -> Result<()> {
 }
 
 #[tokio::test]
-async fn digest_that_no_node_can_compute_is_not_called_verified() -> Result<()> {
+async fn checksum_with_an_unknown_algorithm_is_not_reported_as_verified() -> Result<()> {
     let mut bed = Bed::start("unknown", &FILES, None).await?;
     let md5 = "900150983cd24fb0d6963f7d28e17f72";
     for (id, checksum, is_verified) in [
@@ -137,7 +137,7 @@ async fn digest_that_no_node_can_compute_is_not_called_verified() -> Result<()> 
 }
 
 #[tokio::test]
-async fn retry_keeps_only_the_warnings_about_its_request() -> Result<()> {
+async fn retried_job_keeps_request_warnings_and_drops_the_unreadable_source_warning() -> Result<()> {
     let mut bed = Bed::start("verdict", &FILES, None).await?;
     let outside = tempfile::tempdir()?;
     fs::copy(bed.model.directory.join("w.bin"), outside.path().join("w.bin"))?;
@@ -159,7 +159,7 @@ async fn retry_keeps_only_the_warnings_about_its_request() -> Result<()> {
 }
 
 #[tokio::test]
-async fn retry_warns_again_that_its_seeds_cannot_share_a_file() -> Result<()> {
+async fn retried_job_repeats_the_warnings_about_an_unchecked_checksum_and_fewer_seeds() -> Result<()> {
     let mut bed = Bed::start("unshared", &FILES, None).await?;
     let mut request = bed.request_from(&format!("{}/later", bed.source.url), "first", 0, &[0, 1])?;
     (request["seeds"], request["manifest"]["files"][0]["checksum"]) = (json!(2), json!("dummy"));

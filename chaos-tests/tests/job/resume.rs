@@ -94,7 +94,7 @@ async fn bit_flipped_while_the_client_is_down_is_found_and_only_that_block_refet
 }
 
 #[tokio::test]
-async fn lone_seed_returns_to_its_source_for_a_block_that_its_commit_finds_damaged() -> Result<()> {
+async fn only_seed_downloads_a_block_again_if_it_is_found_corrupt_at_commit() -> Result<()> {
     let mut bed = Bed::start(
         "damaged-seed",
         &[("a.bin", 4 * BLOCK_BYTES), ("b.bin", SIZE)],

@@ -11,7 +11,7 @@ use std::path::Path;
 const DIRECTORY: &str = "/tmp/mooncake-dist-test";
 
 #[tokio::test]
-async fn the_rfc_example_completes() -> Result<()> {
+async fn example_job_request_from_the_rfc_stages_the_model_on_both_nodes() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let dir = directory.path().display().to_string();
     let source = directory.path().join("model.bin");

@@ -86,7 +86,7 @@ async fn post(cluster: &Cluster, path: &str, body: impl ToString) -> Result<(u16
 }
 
 #[tokio::test]
-async fn every_route_gives_respelled_requests_the_same_response() -> Result<()> {
+async fn every_route_gives_the_same_response_to_equivalent_json_encodings_of_a_request() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let source = directory.path().display().to_string();
     let mut cluster = Cluster::prepare(&ClusterOptions {
@@ -235,7 +235,7 @@ async fn manifest_in_another_order_is_downloaded_from_its_own_urls() -> Result<(
 }
 
 #[tokio::test]
-async fn location_has_the_prefix_once_on_every_master() -> Result<()> {
+async fn location_header_contains_a_valid_forwarded_prefix_once_on_every_master() -> Result<()> {
     let bed = Bed::start("prefix", &FILES, None).await?;
     let job = bed.request("j", 0, &[0])?;
     for endpoint in &bed.cluster.endpoints {
@@ -265,7 +265,7 @@ async fn location_has_the_prefix_once_on_every_master() -> Result<()> {
 }
 
 #[tokio::test]
-async fn retry_does_not_adopt_a_manifest_that_has_taken_its_name() -> Result<()> {
+async fn job_retry_conflicts_if_another_manifest_now_has_its_model_name_and_revision() -> Result<()> {
     let mut bed = Bed::start("taken", &FILES, None).await?;
     let failed = bed.request_from("/forbidden", "failed", 0, &[0])?;
     assert_status(post(&bed.cluster, JOBS, &failed).await?, 201);

@@ -49,7 +49,7 @@ async fn run(failpoints: &str, checksums: bool, steps: &[Disturbance]) -> Result
 }
 
 #[tokio::test]
-async fn intact_clients_recover_from_every_disturbance() -> Result<()> {
+async fn clients_without_injected_bugs_recover_from_every_injected_fault() -> Result<()> {
     for checksums in [true, false] {
         assert_eq!(run("", checksums, &Disturbance::ALL).await?, []);
     }
@@ -57,7 +57,7 @@ async fn intact_clients_recover_from_every_disturbance() -> Result<()> {
 }
 
 #[tokio::test]
-async fn skipped_check_of_a_copy_is_detected_by_the_one_version_checker() -> Result<()> {
+async fn checker_detects_a_client_that_confirms_a_damaged_copy_without_checking_it() -> Result<()> {
     for step in [
         FolderRemoved,
         FileRemoved,

@@ -55,7 +55,7 @@ async fn run(sabotage: Option<&str>) -> Result<Vec<&'static str>> {
 }
 
 #[tokio::test]
-async fn skipped_fencing_check_is_detected_by_the_answers_and_digests_checkers() -> Result<()> {
+async fn checkers_detect_a_master_that_accepts_reports_with_stale_fencing_tokens() -> Result<()> {
     assert_eq!(run(None).await?, Vec::<&str>::new());
     let caught = run(Some("skip_fence")).await?;
     assert!(

@@ -39,7 +39,7 @@ async fn run(sabotage: Option<&str>) -> Result<Vec<&'static str>> {
 }
 
 #[tokio::test]
-async fn dropped_log_sync_is_detected_by_the_acknowledged_checker() -> Result<()> {
+async fn checker_detects_lost_acknowledged_writes_when_a_master_skips_the_log_sync() -> Result<()> {
     assert_eq!(run(None).await?, Vec::<&str>::new());
     let caught = run(Some("drop_sync")).await?;
     assert!(caught.contains(&"acknowledged"), "{caught:?}");

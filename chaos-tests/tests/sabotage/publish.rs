@@ -43,7 +43,7 @@ async fn run(sabotage: Option<&str>) -> Result<Vec<&'static str>> {
 }
 
 #[tokio::test]
-async fn publishing_before_the_last_digest_check_is_detected_by_the_staged_checker() -> Result<()> {
+async fn checker_detects_a_client_that_publishes_a_copy_without_checking_its_digests() -> Result<()> {
     assert_eq!(run(None).await?, Vec::<&str>::new());
     let caught = run(Some("fetch::skip=return;publish::skip_checks=return")).await?;
     assert!(caught.contains(&"staged"), "{caught:?}");

@@ -41,7 +41,7 @@ async fn survives(part: &'static str, patient: Patient) -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_stuck_master_is_named_and_does_not_lead() -> Result<()> {
+async fn master_with_a_hung_component_is_reported_and_does_not_remain_leader() -> Result<()> {
     tokio::try_join!(
         survives("apply", Patient::Leader),
         survives("planner", Patient::Leader)

@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn medians() {
+    fn median_and_worst_returns_the_lower_median_and_the_maximum() {
         assert_eq!(median_and_worst([]), None);
         assert_eq!(median_and_worst([3.0]), Some((3.0, 3.0)));
         assert_eq!(median_and_worst([3.0, 1.0]), Some((1.0, 3.0)));

@@ -52,7 +52,7 @@ fn flag_names_accept_underscores_and_hyphens() {
 }
 
 #[test]
-fn files_of_both_kinds_and_flags_win() {
+fn toml_and_yaml_config_files_are_read_and_flags_override_them() {
     let toml = "node-id = \"h:1\"\nmasters = [\"a:1\", \"b:2\"]\nallow_source = [\"/x\", \"/y\"]\nstaging_expire_s = 5\nlabel = { rack = \"r1\" }\ncluster_id = \"file\"\n";
     let yaml = "node_id: h:1\nmasters: a:1,b:2\nallow-source: [/x, /y]\nstaging_expire_s: 5\nlabel: [rack=r1]\ncluster_id: file\n";
     for (suffix, text) in [(".toml", toml), (".yaml", yaml), (".conf", toml)] {

@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn higher_rank_gets_what_it_can_use_and_lower_ones_the_rest() {
+    fn higher_priority_transfer_gets_the_bandwidth_it_can_use_and_others_get_the_rest() {
         for supplies in [
             &[1.0][..],
             &[0.5],
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn higher_rank_starved_by_long_requests_is_not_mistaken_for_a_slow_one() {
+    fn lower_priority_transfers_stay_limited_while_their_long_requests_starve_a_higher_one() {
         assert!(!opens([(1.0, 11.0); 40]));
     }
 
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn spare_capacity_is_found_while_the_last_earlier_requests_complete() {
+    fn rate_limit_on_lower_priority_transfers_is_lifted_while_their_last_requests_complete() {
         assert!(opens([8.0, 0.5, 0.0, 0.0, 2.0].map(|lower| (4.0, lower))));
         assert!(opens([12.0, 0.01].map(|lower| (0.0, lower))));
     }

@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn decision_table() {
+    fn action_for_an_assignment_depends_on_the_current_task_fencing_token_and_generation() {
         type Row = (Option<Current>, Fence, u64, Fence, Ask, Action);
         let f = fence;
         #[rustfmt::skip]

@@ -613,7 +613,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_sent_on_change_and_outcomes_to_every_session() {
+    fn task_progress_is_sent_only_on_change_and_its_outcome_once_per_master_session() {
         let reports = Reports::default();
         let (mut first, m) = (Cursor::default(), model("a"));
         let live = Arc::<Live>::default();
@@ -678,7 +678,7 @@ mod tests {
     }
 
     #[test]
-    fn outcomes_are_bounded() {
+    fn oldest_task_outcome_is_dropped_when_the_limit_is_exceeded() {
         let reports = Reports::default();
         for n in 0..MAX_OUTCOMES + 10 {
             let m = model(&n.to_string());
@@ -690,7 +690,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_do_not_touch_the_running_task() {
+    fn refusing_a_stale_assignment_is_reported_once_and_leaves_the_current_task_running() {
         let reports = Reports::default();
         let m = model("a");
         reports.start(&m, 1, fence(2), TaskKind::Acquire, Arc::default());

@@ -279,7 +279,7 @@ fn replicate(manifest: &Manifest, seal: Option<Seal>) -> Payload {
 }
 
 #[tokio::test]
-async fn download_is_staged_only_after_the_seal() {
+async fn download_is_published_only_after_the_master_commits_its_root_digest() {
     let directory = tempfile::tempdir().unwrap();
     let fixture = Fixture::new(&directory);
     let m = plain("a");

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neither_a_delayed_request_nor_a_slow_clock_makes_a_prune_seem_later() {
+    fn prune_time_on_the_local_clock_is_not_moved_later_by_request_delay_or_a_slow_clock() {
         let at = |ms| UNIX_EPOCH + Duration::from_millis(ms);
         let prune = pb::PruneTime {
             wall_clock_ms: 50_000,

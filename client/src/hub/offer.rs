@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn subset_lists_the_whole_commit_unless_a_user_chose_its_weights() {
+    fn partly_staged_commit_lists_all_files_unless_pull_is_off_or_a_user_chose_the_format() {
         for (format, is_pulled, may_pull, lists_all) in [
             ("safetensors", true, true, true),
             ("safetensors", true, false, false),

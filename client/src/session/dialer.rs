@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn own_cluster_is_awaited_until_it_is_unreachable_or_leaderless_for_too_long() {
+    fn node_stops_expecting_its_cluster_after_it_is_unreachable_or_leaderless_for_too_long() {
         for (ended, attempts) in [(Ended::Unreachable, 2..3), (Ended::NoLeader, 120..130)] {
             let mut dialer = dialer();
             let last = (0..200).position(|_| {
@@ -323,7 +323,7 @@ mod tests {
     /// The refusal may come from a master that a recovery has superseded, and its successor may be at an address that
     /// was dead a moment ago.
     #[test]
-    fn no_address_is_skipped_after_a_refused_round() {
+    fn dead_addresses_are_dialed_again_after_every_master_refuses_the_node() {
         let mut dialer = dialer();
         for _ in 0..3 {
             assert!(dialer.skips_dead_addresses());

@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn locations() {
+    fn source_location_parses_paths_and_urls_and_rejects_invalid_ones() {
         let path = |p: &str| Ok(Location::Path(p.into()));
         assert_eq!(Location::parse("/a/b c"), path("/a/b c"));
         assert_eq!(Location::parse("file:///a/b%20c%23"), path("/a/b c#"));

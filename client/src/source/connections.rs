@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn slots_rotate_among_files_when_there_are_several_streams() {
+    async fn connection_slots_rotate_among_files_when_several_streams_are_allowed() {
         for (streams, expected) in [(1, [0; 6]), (3, [0, 1, 2, 0, 1, 2])] {
             let connections = Connections::new(&ConnectionSlots::new(INITIAL, streams));
             let busy = futures_util::future::join_all((0..INITIAL).map(|_| connections.take())).await;
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn yielding_to_a_higher_rank_ends_the_trial_and_delays_the_next() {
+    fn yielding_to_a_higher_priority_transfer_delays_raising_the_connection_limit() {
         let start = Instant::now();
         let mut controller = Controller::new(128, start);
         let limits = [1, 2, 3, 4].map(|second| {

@@ -494,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_inherits_the_endpoint_but_never_a_login() {
+    fn credentials_file_inherits_the_endpoint_from_the_environment_but_never_secrets() {
         let environment = |name: &str| Some(format!("inherited {name}"));
         let complete = |pairs: &[_]| Kind::of("s3://").unwrap().complete(variables(pairs), environment);
         let keys = [("AWS_ACCESS_KEY_ID", "k"), ("AWS_SECRET_ACCESS_KEY", "s")];
@@ -531,7 +531,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn request_waits_for_a_rewrite_but_not_for_a_file_that_stays_broken() {
+    async fn request_waits_while_the_credentials_file_is_rewritten_but_fails_if_it_stays_invalid() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let write = |text| std::fs::write(file.path(), text).unwrap();
         let credentials =

@@ -170,11 +170,7 @@ async fn read_back(context: &Context, file: &SourceFile, mut prefix: Locked) -> 
     let _permit = shared::permit(&context.shared.hashers).await;
     context
         .on_disk(move || {
-            let Prefix {
-                hasher,
-                next,
-                copy,
-            } = &mut *prefix;
+            let Prefix { hasher, next, copy } = &mut *prefix;
             let mut hashed = 0u64;
             let mut scratch = [0; limits::HASH_PIECE_BYTES];
             while *next < end && hashed < limits::HASH_STEP_BYTES && copy.has(*next) {

@@ -290,7 +290,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn block_requested_twice_is_read_once_unless_its_read_has_started() {
+    fn block_queued_twice_for_checking_is_read_once_unless_its_first_read_has_started() {
         let mut queue = Queue::default();
         queue.push(0..4);
         let (first, slow) = (queue.end(), queue.take().unwrap());

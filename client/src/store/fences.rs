@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn most_tokens_rewrite_only_the_recent_file_and_all_survive_a_restart() {
+    fn fencing_tokens_survive_a_restart_although_the_main_file_is_rarely_rewritten() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("fences");
         let (mut fences, mut rewrites) = (Fences::open(path.clone()).unwrap(), 0);

@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn journal_with_another_binding_is_not_reused() {
+    fn journal_for_another_manifest_block_size_or_hash_algorithm_is_not_reused() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("journal");
         for other in [

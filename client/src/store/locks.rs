@@ -189,7 +189,7 @@ mod order {
 
     #[test]
     #[should_panic(expected = "Journal was locked after Directory")]
-    fn wrong_order_is_detected_within_one_copy() {
+    fn wrong_lock_order_is_detected_among_the_locks_of_one_model_copy() {
         let copies = [0u8; 2];
         drop(Entry::new(&copies[0], Rank::State));
         let _other = Entry::new(&copies[1], Rank::State);

@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn short_texts_never_collide() {
+    fn short_strings_encode_to_distinct_file_names_that_decode_back() {
         // Try every text of up to 5 characters over an alphabet that is likely to cause collisions.
         let mut seen: HashMap<String, String> = HashMap::new();
         let mut texts = vec![String::new()];

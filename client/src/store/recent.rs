@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn checksum_read_evicts_a_block_unless_a_peer_is_subscribed() {
+    fn reading_a_cached_block_for_a_checksum_evicts_it_unless_a_peer_is_subscribed() {
         let (cache, _window) = cache();
         let (_checksum, peer) = (
             cache.add_reader(1, Reader::Checksum),

@@ -277,7 +277,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stamp_taken_in_the_second_of_its_change_is_rechecked_once() {
+    fn file_with_whole_second_timestamps_seen_in_the_second_it_changed_is_rechecked_once() {
         let fine = Stamp::of_open(&tempfile::tempfile().unwrap()).unwrap();
         let stamp = |nanos| Stamp {
             mtime_ns: 100_000_000_000 + nanos,
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn only_outside_changes_mark_a_version_for_a_reread() {
+    fn file_is_marked_for_a_reread_only_if_something_other_than_the_store_changed_it() {
         let file = tempfile::tempfile().unwrap();
         file.set_len(100).unwrap();
         let version = Version::new(

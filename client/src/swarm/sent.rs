@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reserved_block_is_declined_until_the_hold_expires() {
+    fn block_sent_to_one_peer_is_declined_to_others_until_its_reservation_expires() {
         let mut log = SentLog::default();
         (1..=3).for_each(|c| log.connect(c));
         assert!(log.admit(1, 7, true, 0).is_some());
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_connection_holds_a_block_until_it_should_have_arrived() {
+    fn block_reservation_is_extended_by_the_transit_time_of_a_slow_connection() {
         for (gap_ms, transit_ms) in [(1, 2), (600, 1200), (60_000, MAX_TRANSIT_MS)] {
             let mut log = SentLog::default();
             log.connect(1);
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn disconnect_voids_a_reservation() {
+    fn block_reserved_for_a_peer_is_served_to_others_once_that_peer_disconnects() {
         let mut log = SentLog::default();
         log.connect(1);
         log.connect(2);

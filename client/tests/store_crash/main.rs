@@ -164,7 +164,7 @@ const ENV_BREAK: &str = "STORE_CRASH_BREAK";
 const ENV_DELETE: &str = "STORE_CRASH_DELETE";
 
 /// The name of the test that a child process runs. With `ENV_ROOT` set, that test acts as the worker.
-const HOST: &str = "killed_at_random_instants";
+const HOST: &str = "store_recovers_from_kills_at_random_times";
 
 fn worker_process(root: String) {
     if let Ok(point) = std::env::var(ENV_KILL_AT) {
@@ -390,7 +390,7 @@ fn store_recovers_from_a_kill_at_every_failpoint() {
 }
 
 #[test]
-fn killed_at_random_instants() {
+fn store_recovers_from_kills_at_random_times() {
     if let Ok(root) = std::env::var(ENV_ROOT) {
         return worker_process(root);
     }

@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn name_is_announced_until_its_last_waiter_leaves() {
+    fn awaited_model_name_stays_listed_until_its_last_waiter_is_dropped() {
         let dir = tempfile::tempdir().unwrap();
 
         let mut waiters = Vec::from(

@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_are_drained_when_the_last_completion_was_taken() {
+    fn rdma_reads_count_as_drained_only_once_every_started_read_has_completed() {
         let now = Instant::now();
         let mut reads = Reads::new(4);
         assert!(reads.are_drained(), "none ever began");

@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_piece_is_reused_only_for_the_same_group_and_size() {
+    fn idle_buffer_is_reused_only_for_the_same_device_and_size() {
         let mut ledger = Ledger::new(100);
         assert_eq!(new(&mut ledger, 1, 40, 1), (1, vec![]));
         assert_eq!(ledger.lend_idle(&1, 40), None);
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn forgotten_idle_pieces_do_not_count_toward_the_total() {
+    fn removing_idle_buffers_subtracts_their_bytes_from_the_total() {
         let mut ledger = Ledger::new(100);
         for (group, name) in [(1, 1), (2, 2), (1, 3)] {
             new(&mut ledger, group, 20, name);

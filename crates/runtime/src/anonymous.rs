@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn plaintext_request_must_name_the_server() {
+    fn plaintext_request_is_refused_if_its_host_header_names_another_host() {
         for header in [
             "host: 10.0.0.7",
             "host: [::1]:9003",

@@ -191,7 +191,7 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn the_next_entry_says_how_many_were_lost() {
+    fn first_audit_entry_after_write_failures_records_the_number_of_lost_entries() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit");
         let log = AuditLog::open("--audit-log", &path).unwrap();

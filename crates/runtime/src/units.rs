@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn durations() {
+    fn durations_parse_with_units_and_reject_invalid_text() {
         for text in ["5400", "90m", "1h30m", "1.5h", "1 hour 30 min", "5400000ms"] {
             assert_eq!(seconds(text), Ok(5400), "{text}");
         }

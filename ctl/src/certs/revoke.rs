@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_named_by_a_fingerprint_a_master_or_a_node() {
+    fn key_to_revoke_is_parsed_as_a_fingerprint_a_master_id_or_a_node_id() {
         for (text, key, master, node) in [
             ("3F9A1C0E7B2D4A65", Some("3F9A1C0E7B2D4A65"), None, None),
             ("3f:9a:1c:0e:7b:2d:4a:65", Some("3f9a1c0e7b2d4a65"), None, None),

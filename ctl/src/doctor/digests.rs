@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn digests_are_compared_only_at_equal_indexes() {
+    fn state_digests_of_masters_are_compared_only_at_the_same_applied_index() {
         let mut digests = Digests::default();
         let digest = |(id, index, digest): (u64, u64, &str)| MemberDigest {
             id,

@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn an_abandoned_write_is_late_only_after_a_later_one_was_acknowledged() {
+    fn abandoned_write_counts_as_late_only_if_read_after_a_newer_write_was_acknowledged() {
         let late_writes = |read_began_s| {
             let acknowledged = |index| Outcome::Acknowledged(Position { term: 2, index });
             // The caller gives up on the value 1, resends it, and moves on to 2.

@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_measured_from_when_the_old_leader_was_last_seen() {
+    fn failover_times_are_measured_from_when_the_old_leader_was_last_seen() {
         let round = judge(|_, _| ());
         let details = String::from_iter(round.checks.iter().map(|check| &*check.detail));
         for text in [

@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_engine_waits_for_its_named_nodes_or_else_for_all_in_service() {
+    fn engine_reload_waits_for_its_listed_nodes_or_for_all_if_its_nodes_are_unknown() {
         for (lagging, count, spans, is_on_one_node, waits) in [
             ("b", 1, "", true, false),
             ("b", 1, "", false, true),

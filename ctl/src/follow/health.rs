@@ -174,7 +174,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn engine_is_available_from_its_first_pass_until_it_is_down_or_fails_too_long() {
+    fn engine_is_available_from_its_first_passed_probe_until_it_is_down_or_fails_too_long() {
         for (events, expected) in [
             ("close*5 fail*4", Starting),
             ("close*11", Unavailable),

@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn each_turn_gets_one_verdict() {
+    fn reload_outcome_is_determined_by_the_load_result_and_later_health_probes() {
         for (events, expected) in [
             ("refused", "failed"),
             ("refused pass*9", "failed"),
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_that_has_passed_fails_if_it_restarts_or_stays_down() {
+    fn successful_reload_is_marked_failed_if_the_engine_then_restarts_or_stays_down() {
         for (events, expected) in [
             ("close*5", "ended"),
             ("fail*5 pass", "ended"),
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn stopping_follow_abandons_the_turn_unless_the_engine_was_already_failing() {
+    fn stopping_during_a_reload_reports_it_abandoned_unless_the_engine_was_failing() {
         for (events, expected) in [
             ("wait stop", "abandoned"),
             ("loaded pass stop", "abandoned"),

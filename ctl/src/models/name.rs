@@ -212,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn model_sources_become_plain_names() {
+    fn model_urls_are_decoded_to_plain_names_and_other_text_is_unchanged() {
         for (source, name) in [
             ("model://a%20b/c@d+e&f=g", "a b/c@d+e&f=g"),
             ("model://m@r?format=f", "m@r (f)"),

@@ -301,7 +301,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn verdict_depends_only_on_the_awaited_version_and_notices_missing_engines() {
+    fn wait_for_engines_depends_only_on_the_awaited_version_and_notices_missing_engines() {
         let version = |revision: u8| json!({"model_id": "m", "revision": revision.to_string(), "format": "f", "provider": "p"});
         let group = |node: &str, status: &str, has: u8, wanted: u8| -> EngineGroup {
             let (has, wanted) = (version(has), version(wanted));

@@ -185,7 +185,7 @@ async fn failover_between_masters_creates_only_one_job() {
 }
 
 #[tokio::test]
-async fn a_url_becomes_a_source_job() {
+async fn distributing_a_url_submits_a_job_with_that_source_and_the_given_options() {
     let fake = Fake::start(|r| match r.body["dry_run"].as_bool() {
         Some(true) => ok(
             json!({"model_ref": model(), "seed_node_id": "n:1", "target_nodes": ["n:1"],

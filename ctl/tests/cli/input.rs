@@ -10,7 +10,7 @@ fn last_manifest(fake: &Fake) -> mooncake_proto::manifest::Manifest {
 }
 
 #[tokio::test]
-async fn metadata_is_skipped_unless_the_version_exists_with_it() {
+async fn git_directory_is_skipped_by_default_unless_the_stored_version_includes_it() {
     let dir = directory();
     fs::create_dir(at(&dir, "m/.git")).unwrap();
     fs::write(at(&dir, "m/.git/HEAD"), "1").unwrap();

@@ -603,7 +603,7 @@ async fn nodes_models_and_cluster_commands_print_the_masters_responses() {
 }
 
 #[tokio::test]
-async fn help_teaches() {
+async fn help_shows_exit_codes_examples_and_the_default_endpoint() {
     let output = ctl(&[], &["--help"]).await;
     exits(&output, 0, &[]);
     for part in [

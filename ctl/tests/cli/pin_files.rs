@@ -32,7 +32,7 @@ fn pin(fields: &str) -> String {
 }
 
 #[tokio::test]
-async fn other_spellings_give_the_same_request() {
+async fn equivalent_yaml_spellings_of_a_pin_produce_the_same_request() {
     for (usual, typed) in [
         (
             "all: true; keep: 3; priority: -2",
@@ -86,7 +86,7 @@ async fn ambiguous_values_are_refused_before_any_request() {
 }
 
 #[tokio::test]
-async fn expansion_and_nesting_are_refused_quickly() {
+async fn yaml_with_excessive_alias_expansion_or_nesting_is_refused() {
     let levels = |line: fn(usize, String) -> String| -> String {
         let level = |n: usize| line(n, format!("*a{},", n - 1));
         "a0: &a0 {k: v}\n".to_owned() + &(1..60).map(level).collect::<String>()

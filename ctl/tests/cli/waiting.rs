@@ -34,7 +34,7 @@ fn master(request: &Request) -> axum::response::Response {
 }
 
 #[tokio::test]
-async fn equal_reasons_share_a_line() {
+async fn nodes_that_wait_for_the_same_reason_are_printed_on_one_line() {
     let fake = Fake::start(master).await;
     let output = run(&fake, "jobs get j").await;
     for part in [
@@ -67,7 +67,7 @@ async fn a_watch_prints_each_reason_once() {
 }
 
 #[tokio::test]
-async fn wait_asks_the_node_and_then_the_masters() {
+async fn wait_timeout_shows_the_reason_from_the_local_node_or_else_from_the_masters() {
     let (fake, root) = (Fake::start(master).await, tempfile::tempdir().unwrap());
     let write = |name: &str, value: Value| std::fs::write(root.path().join(name), value.to_string()).unwrap();
     std::fs::create_dir(root.path().join(".mooncake")).unwrap();

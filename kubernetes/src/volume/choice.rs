@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_names_any_kept_version_on_the_node() {
+    fn volume_with_a_source_mounts_a_retained_version_of_that_source_on_the_node() {
         let model = |revision: u8| format!("p/m@{revision} (f)");
         let kept = [("main", 5), ("s4", 4), ("main", 3), ("old", 2), ("old", 1)]
             .map(|(source, revision)| json!({"source": source, "model": model(revision)}));
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_link_is_mounted_only_if_it_agrees_with_the_pins_status() {
+    fn version_symlinked_on_the_node_is_mounted_only_if_intact_and_in_the_pins_status() {
         let model = |revision: &str| format!("p/m@{revision} (f)");
         let mut pin = pin::tests::pin("team", "chat", json!({}));
         let ready = json!({"type": READY, "status": "False", "reason": "Staging", "message": "", "lastTransitionTime": "2026-01-01T00:00:00Z"});

@@ -55,7 +55,7 @@ fn flags_accept_underscores_and_mooncakes_flag_names() {
 }
 
 #[test]
-fn listen_addresses() {
+fn listen_addresses_parse_with_an_optional_port_and_reject_invalid_text() {
     for (text, host, port) in [
         ("127.0.0.1", "127.0.0.1", None),
         ("127.0.0.1:0", "127.0.0.1", Some(0)),
@@ -94,7 +94,7 @@ fn listen_addresses() {
 }
 
 #[test]
-fn initial_cluster() {
+fn initial_cluster_flag_round_trips_and_rejects_invalid_or_duplicate_members() {
     let cluster: InitialCluster = THREE.parse().unwrap();
     assert_eq!(cluster.0.len(), 3);
     assert_eq!(
@@ -126,7 +126,7 @@ fn initial_cluster() {
 }
 
 #[test]
-fn files_of_both_kinds_and_flags_win() {
+fn toml_and_yaml_config_files_are_loaded_and_flags_override_them() {
     let directory = tempfile::tempdir().unwrap();
     let toml = directory.path().join("m.toml");
     std::fs::write(

@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn master_is_the_candidate_once_per_leader_and_term() {
+    fn early_election_is_started_at_most_once_per_leader_and_term() {
         let [first, second] = [Vote::new_committed(3, 1), Vote::new_committed(4, 1)];
         for outcome in [Outcome::NoQuorum, Outcome::OtherCandidate, Outcome::Started] {
             let mut attempts = Attempts::default();
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn witnesses_must_form_a_quorum() {
+    fn early_election_requires_a_quorum_of_voters_that_lost_the_leader() {
         let three = membership(&[&[1, 2, 3]], &[4]);
         assert_eq!(judge(&saw(&[(2, 1, 5)]), &three), Verdict::NoQuorum);
         assert_eq!(

@@ -603,7 +603,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_http_port_is_not_blocked_while_it_responds_to_forwarded_requests() {
+    fn slow_http_port_counts_as_reachable_while_it_responds_to_forwarded_requests() {
         let (mut state, started) = (State::default(), Instant::now());
         assert!(state.is_blocked(Probe::Slow, started));
         state.forwarded = Some(started);
@@ -626,7 +626,7 @@ mod tests {
     }
 
     #[test]
-    fn tolerance_counts_only_masters_that_could_take_over_now() {
+    fn fault_tolerance_counts_only_masters_that_could_become_leader_now() {
         let tolerance = |change: fn(&mut State, &mut Peer)| {
             let (health, report) = (Health::default(), Some((HealthReport::default(), Instant::now())));
             let [mut second, third] = [(); 2].map(|()| Peer {

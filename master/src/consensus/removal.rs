@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn removal_note_persists() {
+    fn removal_marker_file_makes_the_startup_check_fail_with_advice_on_rejoining() {
         let directory = tempfile::tempdir().unwrap();
         assert_eq!(check_note(directory.path()), Ok(()));
         write_note(directory.path(), &removed_text(&me(), "master 1")).unwrap();

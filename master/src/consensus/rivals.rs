@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_quorum_of_another_cluster_is_a_rival() {
+    fn probes_detect_a_conflicting_cluster_only_if_a_quorum_of_it_responds() {
         let member = |disks: &str, node_id| pb::ProbeResponse {
             node_id,
             disk_id: format!("{disks}{node_id}"),
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn members_that_lag_behind_an_addition_are_no_rival() {
+    fn members_unaware_of_a_newly_added_master_are_not_taken_for_a_conflicting_cluster() {
         let member = |node_id, count| pb::ProbeResponse {
             node_id,
             disk_id: format!("new{node_id}"),
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_foreign_leader_with_a_quorum_is_a_rival() {
+    fn append_reveals_a_conflicting_cluster_only_if_from_a_foreign_leader_with_a_quorum() {
         let me = Identity {
             cluster_id: "c".into(),
             node_id: 1,

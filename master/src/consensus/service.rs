@@ -549,7 +549,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_require_known_disks() {
+    fn raft_call_is_refused_if_it_names_the_wrong_sender_recipient_or_recipient_disk() {
         let members = membership();
         let judge = |peer: &PeerInfo, route: &pb::Route, members: &Membership| {
             judge(&identity(), peer, route, members).map_err(Refusal::into_message)

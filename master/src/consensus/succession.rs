@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_epoch_supersedes_only_a_cluster_without_nodes() {
+    fn later_recovery_epoch_supersedes_a_cluster_only_if_it_has_no_nodes() {
         let [witness, other] = [(); 2].map(|()| Succession::new(Trial::Open, None));
         witness.record_epoch(3, 0, false);
         assert_eq!(standing(3, &[&witness, &other]), Alone);
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn earlier_epoch_with_nodes_causes_a_split_but_does_not_supersede() {
+    fn nodes_in_both_an_earlier_and_the_current_recovery_epoch_are_reported_as_a_split() {
         let master = Succession::new(Trial::Open, None);
         master.record_session(7, 0, Duration::MAX);
         assert_eq!(standing(7, &[&master]), Alone);
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn recovery_trial_passes_only_if_a_node_joins_before_it_fails() {
+    fn recovered_cluster_counts_as_in_service_only_if_a_node_joins_before_its_trial_fails() {
         let [first, added, late] = [(); 3].map(|()| Succession::new(Trial::Open, None));
         added.record_member(7, &first.report(7));
         assert_eq!(added.report(7).served_epoch, 0);

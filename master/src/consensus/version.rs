@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_version_rises_to_the_lowest_limit() {
+    fn cluster_version_rises_to_the_highest_that_all_masters_support() {
         assert_eq!(next_step(1, 22, &[]), Step::Raise(22));
         assert_eq!(next_step(1, 22, &[(2, Some(23)), (3, Some(22))]), Step::Raise(22));
         assert_eq!(
@@ -90,13 +90,13 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_member_allows_only_the_oldest_served_version() {
+    fn unresponsive_master_limits_the_cluster_version_to_the_oldest_supported_one() {
         assert_eq!(next_step(4, 22, &[(2, None), (3, Some(22))]), Step::Raise(21));
         assert_eq!(next_step(21, 22, &[(2, None), (3, Some(22))]), Step::Stay);
     }
 
     #[test]
-    fn leader_yields_to_a_master_holding_an_unservable_version_unless_already_raised() {
+    fn leader_yields_to_a_master_capped_at_an_unsupported_version_unless_already_past_it() {
         let others = [(2, Some(22)), (3, Some(limit(21, Some(18))))];
         assert_eq!(next_step(18, 22, &others), Step::YieldTo(3));
         assert_eq!(next_step(21, 22, &others), Step::Stay);

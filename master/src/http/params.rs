@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn waits() {
+    fn wait_parameter_parses_as_a_duration_capped_at_one_minute() {
         for (text, ms) in [
             ("20s", 20_000),
             ("20", 20_000),
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn consistency() {
+    fn consistency_defaults_to_linearizable_and_min_index_requires_stale() {
         assert_eq!(params("").consistency().unwrap(), Consistency::Linearizable);
         assert_eq!(
             params("consistency=stale&min_index=7").consistency().unwrap(),
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn limits() {
+    fn limit_parameter_defaults_to_100_and_must_be_between_1_and_1000() {
         assert_eq!(params("").limit().unwrap(), 100);
         assert_eq!(params("limit=1000").limit().unwrap(), 1000);
         for bad in ["0", "1001", "-1", "x"] {

@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn sources_follow_the_stored_order_only_if_digests_prove_the_content() {
+    fn reordered_files_match_a_stored_manifest_only_if_their_digests_are_equal() {
         let compare = |stored: &[_], requested: &[_]| {
             let (requested, sources) = manifest(requested);
             match_sources(&manifest(stored).0, None, &requested, &BTreeSet::new(), sources)

@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_commit_or_a_lock_of_the_same_source_is_exact() {
+    fn cached_listing_is_reused_only_for_a_commit_or_a_locked_revision_of_the_same_source() {
         let commit = &*"c".repeat(40);
         let listed = key("hf://org/m@v1").remember(&SourceListing::default(), commit.into());
         for (source, lock, is_bound, expected) in [

@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_target_refuses_the_signature_only_other_targets_may_list() {
+    fn after_a_target_node_refuses_the_signature_only_other_targets_may_list_the_source() {
         let [target, other, outsider] = ["a:1", "b:1", "c:1"].map(|id| NodeId(id.into()));
         let targets = [target.clone(), other.clone()];
         let failed = |node: &NodeId, code| [(node.clone(), CallError::failed(code, ""))];

@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_branch_or_tag_can_be_listed_at_its_lock() {
+    fn only_a_branch_or_tag_source_can_be_rewritten_to_its_locked_commit_or_digest() {
         let (commit, digest) = ("a".repeat(40), "b".repeat(64));
         let name = |source: &str, lock: &str| behind_name(source, lock).map(|(_, name)| name);
         assert_eq!(name("hf://org/m", &commit), Some(Some("main".into())));

@@ -269,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn found_readers_replace_requested_seeds_and_named_seed_has_only_extra_seeds() {
+    fn seeds_are_the_nodes_that_can_read_the_source_or_else_the_requested_ones() {
         let nodes = |names: &str| Vec::from_iter(names.chars().map(|name| NodeId(name.into())));
         for (choice, requested, readers, expected) in [
             (SeedChoice::Fixed, "", "", "a"),

@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn has_earlier_name_accepts_only_revisions_derived_from_the_bases() {
+    fn stored_revision_is_recognized_as_auto_named_only_if_derived_from_a_given_base_name() {
         let bases = ["base".to_owned()];
         let timed = with_facts("base", &[("w", "pinned-time:5")]);
         assert!(has_earlier_name(&stored("a|listed-time:5", "base"), &bases));

@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_call_lasts_only_as_long_as_it_makes_progress() {
+    async fn call_to_a_node_times_out_and_is_canceled_once_progress_reports_stop() {
         let (frames, mut sent) = mpsc::channel(2);
         let calls = Calls::new(&frames, Duration::from_secs(60));
         let requests = [

@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_poll_keeps_the_checks_until_their_result_was_delivered() {
+    fn repeated_polls_reuse_the_running_checks_until_their_result_is_delivered() {
         let mut second = Inquiry::poll(Some(Inquiry::poll(None, 1_000)), 6_000);
         assert_eq!(second.since_ms, 1_000);
         assert!(second.accept(&done(1_000)));

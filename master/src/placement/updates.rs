@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_update_in_a_cycle_switches_early() {
+    fn deadlock_detection_picks_the_oldest_pin_update_in_a_wait_cycle_and_none_otherwise() {
         let oldest = |waits: &[(usize, &[&[usize]])]| {
             let nodes = |nodes: &[&[usize]]| nodes.iter().map(|holders| holders.to_vec()).collect();
             oldest_in_cycle(waits.iter().map(|(at, on)| (*at, nodes(on))).collect())

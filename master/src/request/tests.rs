@@ -158,7 +158,7 @@ fn null_is_an_absent_field_except_where_it_clears_a_value_or_is_invalid() {
 }
 
 #[test]
-fn only_whole_and_exact_floats_are_integers() {
+fn json_float_is_accepted_as_an_integer_only_if_it_is_whole_and_exactly_representable() {
     let read = |number| {
         read_json::<u64>(str::as_bytes(number))
             .ok()
@@ -175,7 +175,7 @@ fn only_whole_and_exact_floats_are_integers() {
 }
 
 #[test]
-fn error_names_the_encoding() {
+fn error_for_a_non_utf8_body_names_the_detected_encoding() {
     for (body, name) in [
         (&b"\xff\xfe{\0}\0"[..], "UTF-16"),
         (b"\0{\0}", "UTF-16"),

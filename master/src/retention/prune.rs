@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn keep_counts_whole_versions_by_their_latest_request_and_caches_last() {
+    fn prune_keeps_the_most_recently_requested_complete_versions_before_cached_ones() {
         let versions = [
             ("a", Some(1), 1, ' '),
             ("b", Some(2), 2, ' '),
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn used_version_is_always_kept_and_named_version_unless_keep_is_zero() {
+    fn prune_never_deletes_a_used_version_and_deletes_a_named_one_only_if_keep_is_zero() {
         let versions = [
             ("a", Some(1), 1, 'n'),
             ("b", Some(2), 2, 'u'),
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn unused_for_spares_recent_uses_and_requests_and_the_latest_version() {
+    fn prune_by_age_keeps_recently_used_or_requested_versions_and_the_latest_one() {
         let versions = [
             ("a", Some(1), 1, ' '),
             ("b", Some(2), 30, ' '),
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn version_without_request_time_ages_from_its_record_and_stays_if_possibly_latest() {
+    fn prune_dates_a_version_without_request_time_by_its_record_and_keeps_it_if_maybe_latest() {
         let versions = [
             ("a", None, 1, ' '),
             ("b", Some(2), 2, ' '),

@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn falling_total_restarts_the_window() {
+    fn rate_measurement_restarts_when_the_byte_total_decreases() {
         let start = Instant::now();
         let at = |ms: u64| start + Duration::from_millis(ms);
         let mut meter = Meter::default();
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn samples_are_bounded() {
+    fn rate_meter_stores_at_most_the_maximum_number_of_samples() {
         let start = Instant::now();
         let mut meter = Meter::default();
         for i in 0..1000 {

@@ -526,7 +526,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn latest_replication_determines_the_transports() {
+    fn reported_tcp_or_rdma_transports_come_from_the_latest_replication_attempt() {
         let carried = |attempt, bytes, rdma_bytes| Carried {
             fence: Fence {
                 attempt,

@@ -399,7 +399,7 @@ mod tests {
     type Case<'a> = (&'a str, &'a [(u64, Event)], u64, u64);
 
     #[test]
-    fn events_restart_the_timer() {
+    fn stall_timer_restarts_on_progress_seal_new_peers_or_a_new_leader() {
         let cases: &[Case] = &[
             ("nothing happens", &[], 0, 600),
             ("this master became the leader later", &[], 250, 850),
@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn source_is_stalled_after_the_request_timeout_or_if_its_pause_is_that_long() {
+    fn source_counts_as_stalled_once_its_backoff_lasts_or_will_last_over_30_seconds() {
         for (reason, pause_end_ms, from_s) in [
             (WaitReason::Source, 0, None),
             (WaitReason::Disk, 0, None),
@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn timer_expires_if_the_same_bytes_are_lost_and_regained() {
+    fn stall_timer_expires_if_the_same_bytes_are_repeatedly_lost_and_regained() {
         let mut timer = StallTimer::new(0);
         let mut now_ms = 0;
         let mut rounds = 0;

@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn explanation_mentions_eviction_only_if_a_published_model_is_offered() {
+    fn space_wait_explanation_mentions_eviction_only_if_a_candidate_model_is_published() {
         for is_published in [false, true] {
             let model = ModelRef::from(mooncake_proto::pb::session::ModelRef::default());
             let request = SpaceRequest {

@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_change_of_tokens_ends_the_backoff() {
+    async fn session_backoff_ends_early_when_the_tokens_change() {
         for (change_s, waited_s) in [(0, 0), (7, 10), (60, 20)] {
             let start = Instant::now();
             back_off(start + MAX_BACKOFF, || start.elapsed().as_secs() < change_s).await;
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_batched_only_on_nodes_without_a_reload_gate() {
+    fn model_name_updates_are_delayed_for_batching_only_on_nodes_without_a_reload_gate() {
         let (mut policy, mut names) = (pb::Policy::default(), [pb::Repository::default()]);
         assert_eq!(names_pause(&policy, &names), MIN_NAMES_PAUSE);
         names[0].revisions.resize_with(1000, Default::default);

@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn verdict_matches_the_table_for_each_kind_of_failure() {
+    fn each_kind_of_transfer_failure_gets_the_expected_retry_or_fail_decision() {
         for (words, expected) in [
             ("", Retry),
             ("last", FailSeed),
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_requires_one_percent_and_at_least_a_mebibyte() {
+    fn attempt_counts_as_progress_only_if_it_gains_one_percent_and_at_least_a_mebibyte() {
         const MIB: u64 = 1 << 20;
         for (new_bytes, total_bytes) in [(MIB, 2 * MIB), (4 * MIB, 400 * MIB)] {
             assert!(is_progress(new_bytes, total_bytes) && !is_progress(new_bytes - 1, total_bytes));

@@ -220,7 +220,7 @@ async fn serve_once(listener: &tokio::net::TcpListener, answer: &str) -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn response_to_a_retry_does_not_hide_an_unknown_outcome() -> Result<()> {
+async fn forwarded_write_with_a_lost_response_returns_outcome_unknown_if_its_retry_gets_429() -> Result<()> {
     let mut cluster = TestCluster::start(3).await?;
     let leader = cluster.leader().await?;
     let follower = (leader + 1) % 3;
@@ -288,7 +288,7 @@ async fn relay_polls(listener: tokio::net::TcpListener, polls: tokio::sync::mpsc
 /// A long poll misses no change while it looks for the next leader, because it continues from the version at which it
 /// arrived.
 #[tokio::test(flavor = "multi_thread")]
-async fn retried_long_poll_continues_from_its_start() -> Result<()> {
+async fn long_poll_retried_by_a_follower_waits_for_changes_since_its_original_job_version() -> Result<()> {
     let mut cluster = TestCluster::start(3).await?;
     let leader = cluster.leader().await?;
     let follower = (leader + 1) % 3;

@@ -448,7 +448,7 @@ async fn job_reports_waiting_for_a_transfer_slot() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_listing_and_a_retry_find_the_one_node_with_credentials_in_a_large_fleet() -> Result<()> {
+async fn job_creation_and_retry_pick_the_only_node_with_source_credentials_in_a_large_fleet() -> Result<()> {
     let cluster = TestCluster::start(1).await?;
     cluster.leader().await?;
     let start = async |id: &str, manner| {

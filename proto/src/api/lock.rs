@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lock_is_accepted_only_with_the_source_that_it_was_exported_for() {
+    fn source_lock_value_is_accepted_only_with_the_source_that_it_was_exported_for() {
         for (exported, given, is_same) in [
             ("hf://org/name@v1", " hf://org/name@v1 ", true),
             ("hf://org/name@v1", "hf://org/name@v2", false),

@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unchecked_checksum_warning_describes_the_request_only_if_it_has_a_pointer() {
+    fn unchecked_checksum_warning_is_about_the_request_only_if_it_has_a_json_pointer() {
         let unchecked = Warning::new(WarningCode::ChecksumNotChecked, "");
         assert!(!unchecked.describes_request());
         assert!(unchecked.at("/manifest/files/0/checksum").describes_request());

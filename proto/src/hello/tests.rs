@@ -215,7 +215,7 @@ fn listening_beyond_loopback_needs_a_secret() {
 
 /// Both proofs cover the fields that a later version adds, even at the end that does not know those fields.
 #[tokio::test]
-async fn proofs_cover_unknown_handshake_fields() {
+async fn handshake_authentication_covers_fields_that_the_acceptor_does_not_know() {
     let (mut a, mut b) = tokio::io::duplex(1 << 16);
     let config = config("a", Some(SECRET));
     let later = async {

@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn label_or_length_makes_an_unknown_digest_at_cluster_version_22() {
+    fn checksum_with_an_unsupported_algorithm_label_or_length_looks_like_an_unknown_digest() {
         let is_unknown =
             |form: &str| Checksum::parse(&form.replace('@', &"a".repeat(32))).looks_like_unknown_digest();
         for form in [
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn mistyped_digests_are_near_misses_but_placeholders_and_other_hashes_are_not() {
+    fn mistyped_digests_are_detected_as_typos_but_placeholders_and_other_hashes_are_not() {
         let parse = |form: &str| Checksum::parse(&form.replace('@', &"a".repeat(63)));
         for form in [
             "@",

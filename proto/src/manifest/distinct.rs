@@ -200,7 +200,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(2000))]
 
         #[test]
-        fn clashes_agree_with_a_comparison_of_the_expanded_ids(files in prop::collection::vec(ids(), 2..5)) {
+        fn object_id_collisions_found_between_files_match_a_brute_force_comparison(files in prop::collection::vec(ids(), 2..5)) {
             let all: Vec<BTreeSet<String>> =
                 files.iter().map(|ids| ids.iter().map(|id| id.into_owned()).collect()).collect();
             let found = clashes(&files.iter().collect::<Vec<_>>());

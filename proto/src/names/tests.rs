@@ -74,7 +74,7 @@ fn resolve(catalog: &NodeCatalog, revision: &str) -> String {
 }
 
 #[test]
-fn name_resolves_to_the_latest_request_regardless_of_arrival_order() {
+fn branch_or_tag_resolves_to_its_latest_requested_commit_regardless_of_arrival_order() {
     let records = [
         record("a", 2, &["main", "v1"]),
         record("b", 3, &["main"]),
@@ -88,7 +88,7 @@ fn name_resolves_to_the_latest_request_regardless_of_arrival_order() {
 }
 
 #[test]
-fn a_name_moves_only_once_its_commit_is_available() {
+fn branch_resolves_to_its_new_commit_only_once_that_commit_is_available() {
     let mut records = [record("a", 2, &["main"]), record("b", 3, &["main"])];
     records[1].available = false;
     assert_eq!(resolve(&catalog(&[entry("a")], &records), "main"), "a");
@@ -96,7 +96,7 @@ fn a_name_moves_only_once_its_commit_is_available() {
 }
 
 #[test]
-fn job_that_names_no_branch_does_not_take_main_from_a_pinned_version() {
+fn job_without_an_explicit_branch_does_not_repoint_main_away_from_a_pinned_version() {
     let mut records = [record("r1", 2, &["main"]), record("r2", 3, &["main"])];
     let main = |records: &[Revision]| resolve(&catalog(&["r2", "r1"].map(entry), records), "main");
     records[0].pinned = true;
@@ -131,7 +131,7 @@ fn node_keeps_names_that_the_cluster_lost_until_the_leader_reassigns_them() {
 }
 
 #[test]
-fn subset_without_weights_falls_back_only_to_an_earlier_commit_of_the_same_name() {
+fn file_subset_without_weights_falls_back_only_to_an_earlier_commit_of_the_same_branch() {
     let mut versions = [entry("b-1"), entry("a")];
     versions[0].lacks_weights = true;
     for (name, expected) in [("main", 1), ("v1", 0)] {
@@ -185,7 +185,7 @@ fn versions_of_an_earlier_release_keep_their_names() {
 }
 
 #[test]
-fn subsets_resolve_together_by_commit_and_alone_by_their_own_ids() {
+fn commit_resolves_to_all_its_file_subsets_and_a_subset_id_to_only_that_subset() {
     let catalog = catalog(
         &["a-1234", "a-5678", "b"].map(entry),
         &[record("a", 2, &["main"])],
@@ -255,7 +255,7 @@ fn old_and_new_releases_can_read_each_others_catalogs() {
 }
 
 #[test]
-fn a_pull_without_weights_leaves_an_earlier_main_loadable() {
+fn after_pulling_main_without_weights_the_model_is_located_at_the_earlier_commit() {
     let mut versions = [pulled("b-1", "main"), entry("a")];
     versions[0].lacks_weights = true;
     let catalog = catalog(&versions, &[record("a", 2, &["main"]), record("b", 3, &["main"])]);
@@ -278,7 +278,7 @@ fn non_hub_revisions_that_look_like_subsets_are_not_merged() {
 }
 
 #[test]
-fn labels_shorten_digests_and_keep_the_typed_name() {
+fn version_labels_abbreviate_digests_and_show_the_revision_name_that_the_user_typed() {
     let version = |revision: String| ModelRef {
         model_id: "org/m".into(),
         revision,

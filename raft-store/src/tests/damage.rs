@@ -249,7 +249,7 @@ async fn a_damaged_table_file_never_loses_what_was_acknowledged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_or_missing_witness_and_a_missing_database_are_refused() {
+async fn damaged_or_missing_acknowledged_file_or_missing_database_prevents_opening_the_store() {
     let directory = tempfile::tempdir().unwrap();
     fill(directory.path()).await;
     let witness = Path::new("acknowledged");

@@ -109,7 +109,7 @@ fn die_at_a_step(directory: std::path::PathBuf, mode: String) {
 }
 
 #[test]
-fn a_crash_between_any_two_steps_leaves_the_old_one_or_the_new_one() {
+fn crash_at_any_step_of_snapshot_replacement_leaves_the_old_or_the_new_snapshot() {
     if let Some((directory, mode)) = child_task() {
         return die_at_a_step(directory, mode);
     }
@@ -120,7 +120,7 @@ fn a_crash_between_any_two_steps_leaves_the_old_one_or_the_new_one() {
                 .store(&meta(5), &encoder(state(5)))
                 .unwrap();
             let (mut child, _output) = child(
-                "tests::snapshots::a_crash_between_any_two_steps_leaves_the_old_one_or_the_new_one",
+                "tests::snapshots::crash_at_any_step_of_snapshot_replacement_leaves_the_old_or_the_new_snapshot",
                 directory.path(),
                 &format!("{how} {step:?}"),
             );
@@ -230,7 +230,7 @@ async fn installed_snapshot_replaces_the_state_and_survives_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_that_the_machine_refuses_is_not_installed() {
+async fn snapshot_that_the_state_machine_rejects_is_not_installed() {
     let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let snapshots = open_directory(one.path());
     let alien = snapshots.store(&meta(3), &encoder(Vec::new())).unwrap();
@@ -337,7 +337,7 @@ async fn entries_are_applied_while_a_snapshot_is_encoded() {
 
 /// `Raft::shutdown` does not wait for a snapshot that is being built, and the next store may already own the directory.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_builder_that_outlives_its_store_writes_nothing() {
+async fn snapshot_builder_fails_and_writes_nothing_after_its_store_is_closed() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path());
     let mut machine = store.state_machine(Chain::default()).unwrap();

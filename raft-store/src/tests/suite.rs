@@ -23,6 +23,6 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachineStore<Chain>, (TempDir, Stor
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn openraft_suite() {
+async fn store_passes_the_openraft_storage_test_suite() {
     Suite::test_all(Builder).await.unwrap();
 }

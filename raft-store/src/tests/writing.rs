@@ -124,7 +124,7 @@ async fn entries_are_readable_before_they_are_durable_and_from_disk_and_memory_a
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leaders_stream_ends_when_the_vote_changes() {
+async fn leaders_log_entry_stream_ends_with_an_error_when_the_vote_changes() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path());
     let mut log = store.take_log_store().unwrap();

@@ -74,7 +74,7 @@ async fn drill_avoids_busy_nodes_and_spares_the_leader_if_its_job_cannot_start()
 }
 
 #[tokio::test]
-async fn skips_a_master_that_is_down() -> Result<()> {
+async fn drill_never_targets_a_master_that_is_already_down() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut cluster = start(dir.path(), 5, 0, "/none").await?;
     let dead = usize::from(cluster.leader().await? == 0);

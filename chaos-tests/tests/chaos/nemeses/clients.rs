@@ -113,7 +113,7 @@ async fn a_killed_client_is_suspected_and_resumes() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_frozen_client_is_suspected_and_keeps_its_work() -> Result<()> {
+async fn frozen_client_is_marked_suspected_and_resumes_its_transfer_without_refetching() -> Result<()> {
     let mut t = Transfer::new("frozen").await?;
     t.begin().await?;
     t.arrived(2 << 20).await?;

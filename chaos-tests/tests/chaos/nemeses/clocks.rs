@@ -107,7 +107,7 @@ async fn one_wrong_clock_does_not_move_cluster_time() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_majority_moves_cluster_time_after_an_outage() -> Result<()> {
+async fn cluster_time_advances_after_an_outage_only_when_a_majority_of_clocks_agree() -> Result<()> {
     let mut bed = start([0; 3]).await?;
     expect_date(&mut bed, "before", 0).await?;
     bed.cluster.masters.iter_mut().for_each(|master| master.kill());

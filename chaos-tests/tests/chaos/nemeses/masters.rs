@@ -122,7 +122,7 @@ fn minutes(stamp: &str) -> Result<i64> {
 }
 
 #[tokio::test]
-async fn a_wall_clock_that_jumps_is_seen_by_the_next_leader_only() -> Result<()> {
+async fn next_leader_adopts_a_forward_clock_jump_and_cluster_time_never_goes_back() -> Result<()> {
     let mut bed = masters_only(|o| {
         calm(o);
         o.clocks = true;

@@ -112,7 +112,7 @@ async fn follower_is_not_ready_while_the_quorum_needs_the_leaders_hung_disk() ->
 }
 
 #[tokio::test]
-async fn removal_does_not_count_on_a_voter_that_has_just_died() -> Result<()> {
+async fn removing_a_voter_is_refused_if_the_quorum_would_need_one_that_just_died() -> Result<()> {
     let mut bed = masters_only(calm).await?;
     let [leader, follower, down] = roles(&mut bed).await?;
     bed.cluster.masters[down].kill();

@@ -76,7 +76,7 @@ async fn a_hung_disk_is_noticed_in_an_idle_cluster_and_heals_by_itself() -> Resu
 }
 
 #[tokio::test]
-async fn jobs_complete_during_every_sickness_and_none_is_lost() -> Result<()> {
+async fn jobs_complete_under_each_disk_network_and_dns_fault_and_none_is_lost() -> Result<()> {
     let (mut bed, models) = start().await?;
     let mut faults = vec![(HungDisk, Node(1)), (DeafToNodes, Leader)];
     for patient in [Leader, Follower, Node(1)] {
@@ -104,7 +104,8 @@ async fn jobs_complete_during_every_sickness_and_none_is_lost() -> Result<()> {
 }
 
 #[tokio::test]
-async fn resignation_bars_the_best_reached_master_only_if_it_led_for_that_reason() -> Result<()> {
+async fn master_that_most_nodes_reach_is_not_made_leader_again_if_it_won_that_way_and_resigned() -> Result<()>
+{
     let (mut bed, models) = start().await?;
     for master in [0, 1, 2] {
         whole(&mut bed).await?;
@@ -202,7 +203,7 @@ async fn leadership_stays_when_all_disks_are_equally_slow() -> Result<()> {
 }
 
 #[tokio::test]
-async fn nodes_leave_a_leader_that_only_they_can_reach() -> Result<()> {
+async fn job_completes_when_the_leader_is_cut_off_from_other_masters_but_not_from_nodes() -> Result<()> {
     let (mut bed, models) = start().await?;
     let leader = bed.cluster.leader().await?;
     for step in [1, 2] {

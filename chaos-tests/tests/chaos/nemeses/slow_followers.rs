@@ -118,7 +118,7 @@ async fn purging_the_log_on_slow_disks_starts_no_election() -> Result<()> {
 }
 
 #[tokio::test]
-async fn hung_disks_and_isolation_still_cost_the_quorum() -> Result<()> {
+async fn leader_reports_not_ready_when_follower_disks_hang_or_it_is_isolated() -> Result<()> {
     let (mut bed, leader) = start(&[]).await?;
     let delays = delay(&bed, leader, Duration::from_secs(12))?;
     assert_eq!(write(&bed, leader, "hung").await?, 504);

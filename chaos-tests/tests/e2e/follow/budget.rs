@@ -22,7 +22,8 @@ impl Engines {
 }
 
 #[tokio::test]
-async fn dead_engine_uses_the_budget_across_versions_and_leaders_until_forgiven() -> Result<()> {
+async fn dead_engine_occupies_its_reload_slot_across_versions_and_failover_until_reloads_resume() -> Result<()>
+{
     let mut engines = Engines::start_with(3, 3, "1", &["--min-healthy=2s"]).await?;
     engines.fleet.next_version(BYTES, "").await?;
     engines.fleet.prints("pin get chat", "keeping its turn").await?;
@@ -125,7 +126,7 @@ async fn a_turn_outlasts_a_killed_follow_until_min_healthy() -> Result<()> {
 }
 
 #[tokio::test]
-async fn an_engine_keeps_its_turn_until_it_passes_its_health_check() -> Result<()> {
+async fn engine_occupies_its_reload_slot_until_it_passes_its_health_check() -> Result<()> {
     let engines = Engines::start(1, 3, "1").await?;
     engines.wedge().await?;
     engines
@@ -144,7 +145,7 @@ async fn an_engine_keeps_its_turn_until_it_passes_its_health_check() -> Result<(
 }
 
 #[tokio::test]
-async fn push_and_rollback_reach_an_engine_that_has_not_passed_its_health_check_yet() -> Result<()> {
+async fn push_and_rollback_reload_an_engine_that_still_fails_its_health_check() -> Result<()> {
     let engines = Engines::start(1, 3, "1").await?;
     let fleet = &engines.fleet;
     fleet.prints("pin get chat", "\ngood ").await?;
@@ -160,7 +161,7 @@ async fn push_and_rollback_reach_an_engine_that_has_not_passed_its_health_check_
 }
 
 #[tokio::test]
-async fn engines_that_are_unhealthy_for_other_reasons_still_take_turns() -> Result<()> {
+async fn engines_that_were_already_unhealthy_still_reload_one_at_a_time() -> Result<()> {
     let engines = Engines::start(1, 3, "1").await?;
     for mock in &engines.mocks {
         let mut mock = mock.lock();
@@ -235,7 +236,7 @@ async fn a_hung_load_fails_at_its_timeout_and_a_plain_rollback_returns_to_the_go
 }
 
 #[tokio::test]
-async fn an_engine_that_vanished_in_its_reload_keeps_its_turn_across_a_failover_until_a_resume() -> Result<()>
+async fn engine_lost_mid_reload_occupies_its_reload_slot_across_a_failover_until_reloads_resume() -> Result<()>
 {
     let mut engines = Engines::start_with(3, 2, "1", &[]).await?;
     engines.block_loads(true);
@@ -295,7 +296,7 @@ async fn lost_or_already_unavailable_engines_do_not_block_later_versions() -> Re
 }
 
 #[tokio::test]
-async fn a_restarted_command_whose_loads_have_failed_gets_the_next_version() -> Result<()> {
+async fn restarted_follow_whose_exec_command_failed_to_load_one_version_loads_the_next() -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS]).await?;
     fleet.next_version(BYTES, "--max-reloading=1").await?;
     let broken = fleet.cluster.dir().join("broken");
@@ -312,7 +313,7 @@ async fn a_restarted_command_whose_loads_have_failed_gets_the_next_version() -> 
 }
 
 #[tokio::test]
-async fn until_loaded_leaves_out_an_engine_that_is_starting_but_not_one_that_went_down() -> Result<()> {
+async fn until_loaded_ignores_an_engine_that_is_starting_but_fails_for_one_that_crashed() -> Result<()> {
     let engines = Engines::start(1, 2, "100%").await?;
     let fleet = &engines.fleet;
     let (late, url) = engine::start("nothing").await?;

@@ -20,7 +20,7 @@ async fn pin_created_by_api_gets_the_default_reload_limit_and_updates_keep_a_set
 }
 
 #[tokio::test]
-async fn crash_soon_after_a_load_stops_the_version_and_the_rollback_does_not_wait() -> Result<()> {
+async fn engine_crash_soon_after_a_load_stops_the_rollout_and_rollback_skips_min_healthy() -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS]).await?;
     let (good, key) = (fleet.next_version(BYTES, "").await?, engine::KEY);
     let (mut mocks, mut followers) = (Vec::new(), Vec::new());
@@ -65,7 +65,7 @@ async fn crash_soon_after_a_load_stops_the_version_and_the_rollback_does_not_wai
 }
 
 #[tokio::test]
-async fn engine_restart_after_the_last_turn_stops_the_version() -> Result<()> {
+async fn engine_restart_after_all_engines_have_reloaded_still_marks_the_rollout_stopped() -> Result<()> {
     let engines = Engines::start(1, 3, "1").await?;
     let fleet = &engines.fleet;
     fleet.prints("pin get chat", "\ngood ").await?;

@@ -107,7 +107,7 @@ impl Engines {
 }
 
 #[tokio::test]
-async fn eighteen_of_twenty_engines_serve_across_a_failover_and_a_bad_version_hits_two() -> Result<()> {
+async fn rollout_keeps_18_of_20_engines_serving_and_a_bad_version_reaches_at_most_two() -> Result<()> {
     let mut engines = Engines::start(3, 20, "10%").await?;
     let mut push = engines.fleet.background(
         "push",
@@ -154,7 +154,7 @@ async fn eighteen_of_twenty_engines_serve_across_a_failover_and_a_bad_version_hi
 }
 
 #[tokio::test]
-async fn a_follow_that_dies_uses_the_budget_only_if_it_was_reloading() -> Result<()> {
+async fn killed_follow_process_occupies_a_reload_slot_only_if_it_was_reloading() -> Result<()> {
     let mut engines = Engines::start(1, 4, "1").await?;
     engines.block_loads(true);
     engines.followers[3].kill();
@@ -185,7 +185,7 @@ async fn a_follow_that_dies_uses_the_budget_only_if_it_was_reloading() -> Result
 }
 
 #[tokio::test]
-async fn until_loaded_names_the_cause_and_a_stop_can_be_lifted() -> Result<()> {
+async fn until_loaded_reports_why_it_failed_and_resume_reloads_continues_a_stopped_rollout() -> Result<()> {
     let mut engines = Engines::start(1, 2, "1").await?;
     let fleet = &engines.fleet;
     let next = fleet.next_version(BYTES, "--hold").await?;
@@ -330,7 +330,7 @@ async fn a_rollback_after_several_bad_versions_returns_to_the_good_one() -> Resu
 }
 
 #[tokio::test]
-async fn a_stop_is_explained_and_can_be_lifted_after_an_engine_was_out_of_service() -> Result<()> {
+async fn stopped_rollout_is_explained_and_resumable_after_an_engine_was_out_of_service() -> Result<()> {
     let engines = Engines::start(1, 2, "1").await?;
     let Engines { fleet, mocks, .. } = &engines;
     let next = engines.hold_bad_version().await?;
@@ -354,7 +354,7 @@ async fn a_stop_is_explained_and_can_be_lifted_after_an_engine_was_out_of_servic
 }
 
 #[tokio::test]
-async fn broken_engine_reloads_last_and_does_not_get_a_version_rejected() -> Result<()> {
+async fn engine_that_cannot_reload_goes_last_and_does_not_cause_good_versions_to_be_rejected() -> Result<()> {
     let engines = Engines::start(1, 3, "1").await?;
     let Engines { fleet, mocks, .. } = &engines;
     mocks[0].lock().cannot_reload = true;
@@ -395,7 +395,7 @@ async fn broken_engine_reloads_last_and_does_not_get_a_version_rejected() -> Res
 }
 
 #[tokio::test]
-async fn engine_that_failed_a_bad_version_gets_a_turn_although_pushes_outpace_reloads() -> Result<()> {
+async fn engine_that_failed_a_load_still_gets_a_reload_slot_when_pushes_outpace_reloads() -> Result<()> {
     let engines = Engines::start(1, 3, "1").await?;
     let Engines { fleet, mocks, .. } = &engines;
     engines.hold_bad_version().await?;

@@ -33,7 +33,7 @@ pub(super) async fn begin_loads(mocks: &[Shared], count: usize) -> Result<Vec<us
 }
 
 #[tokio::test]
-async fn an_engine_that_restarts_after_its_turn_stops_the_rollout_across_a_failover_and_any_limit()
+async fn engine_restart_after_reload_stops_the_rollout_despite_failover_or_a_higher_reload_limit()
 -> Result<()> {
     let mut engines = Engines::start(3, 4, "1").await?;
     engines.fleet.prints("pin list", "4/4 serving").await?;
@@ -91,7 +91,7 @@ async fn a_new_pin_reloads_a_quarter_of_its_engines_at_a_time() -> Result<()> {
 }
 
 #[tokio::test]
-async fn scale_down_abandons_a_turn_but_stopping_a_crashed_engine_stops_the_rollout() -> Result<()> {
+async fn scale_down_frees_a_reload_slot_but_removing_a_crashed_engine_stops_the_rollout() -> Result<()> {
     for has_crashed in [false, true] {
         let mut engines = Engines::start_with(1, 2, "1", &["--min-healthy=1h"]).await?;
         engines.block_loads(!has_crashed);
@@ -152,7 +152,7 @@ async fn a_rollback_after_unfinished_rollouts_returns_to_a_recent_version() -> R
 }
 
 #[tokio::test]
-async fn engine_crash_just_before_its_turn_does_not_stop_the_rollout() -> Result<()> {
+async fn engine_crash_just_before_it_gets_a_reload_slot_does_not_stop_the_rollout() -> Result<()> {
     let mut engines = Engines::start(1, 2, "1").await?;
     let old = engines.mocks[0].lock().weights.clone();
     engines.block_loads(true);
@@ -180,7 +180,7 @@ async fn engine_crash_just_before_its_turn_does_not_stop_the_rollout() -> Result
 }
 
 #[tokio::test]
-async fn scale_down_that_stops_engines_before_their_follow_does_not_stop_the_rollout() -> Result<()> {
+async fn rollout_continues_when_scale_down_stops_engines_before_their_follow_processes() -> Result<()> {
     let mut engines = Engines::start(1, 4, "1").await?;
     engines.block_loads(true);
     engines.fleet.next_version(BYTES, "").await?;
@@ -252,7 +252,8 @@ async fn wait_for_a_pin_without_a_link_does_not_return_a_model_of_the_same_name(
 }
 
 #[tokio::test]
-async fn an_engine_that_could_not_undo_its_reload_gets_the_good_version_without_a_turn() -> Result<()> {
+async fn engine_that_failed_to_revert_a_reload_loads_the_last_good_version_without_a_reload_slot()
+-> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS]).await?;
     fleet.next_version(BYTES, "--max-reloading=1").await?;
     let calls = fleet.cluster.dir().join("calls");
@@ -313,7 +314,8 @@ async fn rollback_waits_for_a_running_load_but_skips_hung_and_broken_engines() -
 }
 
 #[tokio::test]
-async fn a_first_load_needs_no_turn_and_no_master_but_a_restarted_follow_does() -> Result<()> {
+async fn first_load_needs_no_reload_slot_or_master_but_a_restarted_follow_process_waits_for_one() -> Result<()>
+{
     let mut engines = Engines::start(1, 1, "1").await?;
     let _broken = engines.fleet.follow("broken", &["--exec=false"])?;
     let mut restarted = engines.fleet.follow("restarted", &["--exec=true"])?;
@@ -336,7 +338,7 @@ async fn a_first_load_needs_no_turn_and_no_master_but_a_restarted_follow_does() 
 }
 
 #[tokio::test]
-async fn until_loaded_remembers_an_engine_that_finished_and_left() -> Result<()> {
+async fn until_loaded_succeeds_if_an_engine_leaves_after_loading_the_version() -> Result<()> {
     let mut engines = Engines::start(1, 2, "100%").await?;
     engines.mocks[0].lock().blocks_loads = true;
     let mut push = engines.fleet.background(
@@ -351,7 +353,7 @@ async fn until_loaded_remembers_an_engine_that_finished_and_left() -> Result<()>
 }
 
 #[tokio::test]
-async fn an_engine_reloads_if_its_node_caught_up_before_its_follow_returned() -> Result<()> {
+async fn engine_reloads_if_its_node_staged_the_new_version_before_follow_started() -> Result<()> {
     let mut fleet = Fleet::start(&[ACCEPTS, ACCEPTS, ACCEPTS]).await?;
     let (_mock, url) = engine::start(&fleet.next_version(BYTES, "").await?).await?;
     fleet.stop(0).await?;
@@ -363,7 +365,7 @@ async fn an_engine_reloads_if_its_node_caught_up_before_its_follow_returned() ->
 }
 
 #[tokio::test]
-async fn pin_whose_source_is_itself_keeps_its_held_update() -> Result<()> {
+async fn applying_a_pin_file_that_names_the_pin_as_its_own_source_keeps_its_held_update() -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS]).await?;
     fleet.next_version(BYTES, "").await?;
     let held = fleet.next_version(BYTES, "--hold").await?;

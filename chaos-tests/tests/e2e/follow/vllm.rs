@@ -25,7 +25,7 @@ impl Fleet {
 }
 
 #[tokio::test]
-async fn failed_load_returns_to_the_name_that_the_engine_started_with() -> Result<()> {
+async fn failed_first_reload_restores_the_model_that_vllm_was_started_with() -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS]).await?;
     let v1 = fleet.first_version("").await?;
     let (engine, url) = engine::start("chat").await?;
@@ -36,7 +36,7 @@ async fn failed_load_returns_to_the_name_that_the_engine_started_with() -> Resul
 }
 
 #[tokio::test]
-async fn adapter_gets_a_new_number_unless_all_adapters_fit() -> Result<()> {
+async fn reloaded_lora_adapter_gets_a_new_id_unless_all_adapters_fit_in_max_cpu_loras() -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS]).await?;
     let v1 = fleet.first_version("").await?;
     let (engine, url) = engine::start("base").await?;
@@ -84,7 +84,7 @@ async fn older_release_replaces_an_adapter_only_if_its_cache_can_be_reset() -> R
 }
 
 #[tokio::test]
-async fn changed_pooling_needs_a_restart() -> Result<()> {
+async fn changed_pooling_config_requires_an_engine_restart_instead_of_a_reload() -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS]).await?;
     let modules = json!([{"path": ""}, {"path": "1_Pooling"}]);
     let push = async |mode: &str| {

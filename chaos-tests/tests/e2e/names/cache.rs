@@ -4,7 +4,7 @@ use super::*;
 use std::os::unix::fs::symlink;
 
 #[tokio::test]
-async fn the_cache_completes_what_the_library_began_and_leaves_its_files() -> Result<()> {
+async fn node_completes_a_partial_huggingface_cache_and_never_deletes_the_librarys_blobs() -> Result<()> {
     let hubs = Hubs::start(1, &[""]).await?;
     let (commit, cache) = (hubs.push("main", MODEL), hubs.cache(0));
     let write = |path: String, content: &str| {

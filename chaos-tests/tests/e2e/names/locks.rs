@@ -4,7 +4,7 @@ use super::*;
 use std::fs;
 
 #[tokio::test]
-async fn a_lock_never_gives_its_commit_to_another_tag() -> Result<()> {
+async fn apply_refuses_a_pin_file_whose_locked_commit_belongs_to_another_tag() -> Result<()> {
     let hubs = Hubs::start(1, &[""]).await?;
     let (fleet, [v1, _]) = (&hubs.fleet, ["v1", "v2"].map(|tag| hubs.push(tag, MODEL)));
     fleet.ok("pin create chat hf://Org/m@v1 --all --watch").await?;

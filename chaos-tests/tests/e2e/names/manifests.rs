@@ -47,7 +47,7 @@ impl Hubs {
 }
 
 #[tokio::test]
-async fn same_content_keeps_the_stored_layout_unless_the_request_lists_other_ids() -> Result<()> {
+async fn manifest_with_same_content_reuses_the_stored_layout_but_other_object_ids_conflict() -> Result<()> {
     let mut hubs = Hubs::start(1, &[""]).await?;
     let commit = hubs.push("main", MODEL);
     hubs.fleet.ok("distribute hf://Org/m --all --watch").await?;
@@ -181,7 +181,8 @@ async fn hub_source_gets_a_subset_revision_if_a_smaller_manifest_has_its_commit(
 }
 
 #[tokio::test]
-async fn hubs_own_files_are_served_in_place_of_a_callers_unverified_ones() -> Result<()> {
+async fn files_from_the_hub_are_served_instead_of_unverified_manifest_files_of_the_same_commit() -> Result<()>
+{
     let mut hubs = Hubs::start(1, &[""]).await?;
     let [tuned, commit] = ["tuned", "main"].map(|name| hubs.push(name, MODEL));
     let mut request = hubs.request(&commit, MODEL, &hubs.mirror(&tuned));

@@ -58,7 +58,7 @@ async fn pin_that_was_created_without_the_hub_can_download_from_it_later() -> Re
 }
 
 #[tokio::test]
-async fn request_waits_only_for_a_pin_that_has_its_file() -> Result<()> {
+async fn hub_request_waits_for_an_unfinished_pin_only_if_the_pin_includes_the_requested_file() -> Result<()> {
     let hubs = Hubs::start(1, &["--max-store-size=3MiB"]).await?;
     let (fleet, commit) = (
         &hubs.fleet,
@@ -86,7 +86,7 @@ async fn request_waits_only_for_a_pin_that_has_its_file() -> Result<()> {
 }
 
 #[tokio::test]
-async fn update_that_leaves_a_pin_unchanged_remembers_its_listing() -> Result<()> {
+async fn no_op_pin_update_stores_the_file_listing_for_use_while_the_hub_is_down() -> Result<()> {
     let mut hubs = Hubs::start_with(1, &["--max-cluster-version=22"], &[""]).await?;
     let commit = hubs.push("main", MODEL);
     hubs.fleet.ok("pin create chat hf://Org/m --all --watch").await?;

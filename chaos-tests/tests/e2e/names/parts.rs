@@ -125,7 +125,7 @@ async fn shards_of_any_name_are_pulled_together_and_small_files_are_not_duplicat
 }
 
 #[tokio::test]
-async fn a_part_of_a_directory_does_not_take_the_name_of_the_whole() -> Result<()> {
+async fn distributing_a_filtered_subset_of_a_directory_does_not_move_the_models_main_ref() -> Result<()> {
     let hubs = Hubs::start(1, &[PULLS, "", PULLS]).await?;
     let shards = ["m-00001-of-00002.safetensors", "m-00002-of-00002.safetensors"];
     let version = Version::create(
@@ -161,7 +161,7 @@ async fn a_part_of_a_directory_does_not_take_the_name_of_the_whole() -> Result<(
 }
 
 #[tokio::test]
-async fn the_hub_cache_gives_external_onnx_data_no_second_link() -> Result<()> {
+async fn hub_cache_does_not_hard_link_external_onnx_data_files() -> Result<()> {
     let hubs = Hubs::start(1, &[""]).await?;
     let commit = hubs.push("main", "config.json model.onnx model.onnx_data");
     hubs.fleet.ok("distribute hf://Org/m --all --watch").await?;

@@ -53,7 +53,7 @@ async fn prune_keeps_the_newest_commits_and_those_of_tags_and_pins() -> Result<(
 }
 
 #[tokio::test]
-async fn a_version_is_spelled_one_way_and_each_command_accepts_that() -> Result<()> {
+async fn commands_print_the_same_label_for_a_version_and_accept_it_as_an_argument() -> Result<()> {
     let hubs = Hubs::start(1, &[""]).await?;
     let (fleet, commit) = (&hubs.fleet, hubs.push("v3", MODEL));
     fleet.ok("pin create chat hf://Org/m@v3 --all --watch").await?;

@@ -5,7 +5,7 @@ use futures_util::future::try_join_all;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 #[tokio::test]
-async fn eight_nodes_share_one_quantization_and_one_main() -> Result<()> {
+async fn eight_nodes_pull_a_gguf_file_from_the_hub_once_and_agree_on_the_commit_of_main() -> Result<()> {
     let mut hubs = Hubs::start(3, &[PULLS; 8]).await?;
     let quants = ["Q2_K", "Q3_K_M", "Q4_K_M", "Q5_K_M", "Q6_K", "Q8_0", "F16", "F32"];
     let files = format!(
@@ -122,7 +122,7 @@ async fn the_cluster_supplies_hub_and_local_models_while_the_hub_is_down() -> Re
 }
 
 #[tokio::test]
-async fn pulled_copies_are_evictable_and_their_name_keeps_its_commit() -> Result<()> {
+async fn pull_through_copies_can_be_evicted_and_are_pulled_again_at_the_same_commit() -> Result<()> {
     let hubs = Hubs::start(1, &["--hub-pull-through --evict --max-store-size=3MiB"]).await?;
     let commit = hubs.push("main", "config.json a.gguf b.gguf");
     for path in ["a.gguf", "b.gguf", "a.gguf"] {

@@ -66,7 +66,7 @@ impl Hubs {
 }
 
 #[tokio::test]
-async fn only_a_confirmation_returns_to_the_backups_version() -> Result<()> {
+async fn restored_pin_reverts_its_symlinks_to_the_backups_version_only_after_pin_confirm() -> Result<()> {
     let (hubs, old, new) = Hubs::restored_after_an_update().await?;
     let fleet = &hubs.fleet;
     assert!(fleet.ok("pin get chat").await?.contains("pin confirm chat"));
@@ -83,7 +83,7 @@ async fn only_a_confirmation_returns_to_the_backups_version() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_node_that_the_pin_gained_after_the_backup_keeps_its_link() -> Result<()> {
+async fn node_added_to_a_pin_after_the_backup_keeps_its_symlink_after_a_restore() -> Result<()> {
     let mut hubs = Hubs::start(1, &["", ""]).await?;
     let commit = hubs.push("main", MODEL);
     hubs.fleet
@@ -104,7 +104,7 @@ async fn a_node_that_the_pin_gained_after_the_backup_keeps_its_link() -> Result<
 }
 
 #[tokio::test]
-async fn an_update_moves_links_only_to_its_own_version() -> Result<()> {
+async fn pin_update_after_a_restore_never_points_symlinks_at_the_backups_version() -> Result<()> {
     let (hubs, _, new) = Hubs::restored_after_an_update().await?;
     hubs.fleet.cluster.clients[1].freeze()?;
     let next = hubs.push("main", MODEL);
@@ -117,7 +117,7 @@ async fn an_update_moves_links_only_to_its_own_version() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_pin_confirms_itself_once_all_of_its_nodes_link_the_backups_version() -> Result<()> {
+async fn restored_pin_is_confirmed_automatically_once_all_its_nodes_link_the_backups_version() -> Result<()> {
     let mut hubs = Hubs::start(1, &["", ""]).await?;
     let commit = hubs.release("create").await?;
     hubs.fleet
@@ -137,7 +137,7 @@ async fn a_pin_confirms_itself_once_all_of_its_nodes_link_the_backups_version() 
 }
 
 #[tokio::test]
-async fn a_new_node_serves_no_unconfirmed_version_and_a_deletion_moves_no_name() -> Result<()> {
+async fn new_node_serves_no_unconfirmed_restored_pin_and_deleting_the_pin_does_not_move_main() -> Result<()> {
     let (mut hubs, _, new) = Hubs::restored_after_an_update().await?;
     hubs.fleet.stop(1).await?;
     fs::remove_dir_all(&hubs.fleet.cluster.roots[1])?;
@@ -161,7 +161,7 @@ async fn a_new_node_serves_no_unconfirmed_version_and_a_deletion_moves_no_name()
 }
 
 #[tokio::test]
-async fn a_pending_update_of_the_backup_waits_even_if_its_current_version_is_linked() -> Result<()> {
+async fn pending_pin_update_in_a_restored_backup_takes_effect_only_after_pin_confirm() -> Result<()> {
     let mut hubs = Hubs::start(1, &["", ""]).await?;
     let old = hubs.release("create").await?;
     hubs.fleet.cluster.clients[1].freeze()?;
@@ -179,7 +179,7 @@ async fn a_pending_update_of_the_backup_waits_even_if_its_current_version_is_lin
 }
 
 #[tokio::test]
-async fn an_exported_file_confirms_its_version_and_says_so() -> Result<()> {
+async fn applying_an_exported_pin_file_confirms_a_restored_pin_and_reports_it_as_updated() -> Result<()> {
     let (hubs, old, new) = Hubs::restored_after_an_update().await?;
     let file = hubs.fleet.cluster.dir().join("pins.yaml");
     fs::write(&file, hubs.fleet.ok("pin export").await?)?;

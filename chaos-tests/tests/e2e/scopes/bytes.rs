@@ -6,7 +6,8 @@ use axum::response::Redirect;
 use mooncake_testbed::assert_status;
 
 #[tokio::test]
-async fn no_source_digest_link_redirect_or_base_leads_to_foreign_bytes() -> Result<()> {
+async fn scoped_token_cannot_get_another_teams_data_via_url_digest_symlink_redirect_or_delta_base()
+-> Result<()> {
     let mut teams = Teams::start(1, &["", ""], &[]).await?;
     let foreign = teams.stage(&teams.admin, "secret/m", &[0, 1]).await?;
     teams.stage(&teams.token, "own/m", &[0, 1]).await?;

@@ -50,7 +50,7 @@ impl Teams {
 }
 
 #[tokio::test]
-async fn nobody_redefines_or_deletes_a_shared_model() -> Result<()> {
+async fn scoped_tokens_cannot_overwrite_or_delete_a_shared_model() -> Result<()> {
     let (mut upstream, listener) = (
         Upstream::default(),
         tokio::net::TcpListener::bind("127.0.0.1:0").await?,
@@ -174,7 +174,7 @@ async fn a_team_keeps_its_pins_and_jobs_across_rotation_until_an_admin_hands_the
 }
 
 #[tokio::test]
-async fn only_a_teams_own_engines_stop_its_reloads() -> Result<()> {
+async fn failed_engine_stops_a_pins_rollout_only_if_it_belongs_to_the_pins_team() -> Result<()> {
     let teams = Teams::start(1, &[ACCEPTS], &[]).await?;
     let (a, b) = (
         teams.issue("a --team=a").await?,
@@ -218,7 +218,7 @@ async fn only_a_teams_own_engines_stop_its_reloads() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_quota_does_not_count_a_good_version_beyond_keep() -> Result<()> {
+async fn quota_excludes_the_last_good_version_when_it_is_retained_beyond_the_keep_limit() -> Result<()> {
     let teams = Teams::start(1, &[ACCEPTS], &[]).await?;
     let a = teams.issue("a --team=a").await?;
     teams.may(&teams.admin, "team quota a 2500KiB").await?;
@@ -275,7 +275,7 @@ async fn a_quota_does_not_count_the_update_that_a_push_replaces() -> Result<()> 
 }
 
 #[tokio::test]
-async fn a_quota_stops_a_push_before_its_upload_and_follows_what_is_kept() -> Result<()> {
+async fn quota_rejects_a_push_before_upload_and_counts_only_retained_versions() -> Result<()> {
     let teams = Teams::start(1, &[ACCEPTS], &[]).await?;
     let a = teams.issue("a --team=a").await?;
     teams.may(&teams.admin, "team quota a 2500KiB").await?;

@@ -198,7 +198,8 @@ impl Mock {
 }
 
 #[tokio::test]
-async fn buckets_work_across_regions_directories_encodings_new_etags_and_seeds() -> Result<()> {
+async fn s3_source_handles_regions_directory_markers_encodings_changed_etags_and_multiple_seeds() -> Result<()>
+{
     let (mock, mut cluster, _server) = start(&[]).await?;
     let model = directory(&[("sub/w.bin", &noise(1 << 20)), ("config.json", b"{}")])?;
     mock.lock().put("m", model.path())?;
@@ -391,7 +392,7 @@ async fn the_metadata_service_is_retried_and_an_unsupported_credentials_file_is_
 }
 
 #[tokio::test]
-async fn a_prune_counts_the_subsets_of_one_prefix_as_one_version() -> Result<()> {
+async fn prune_counts_file_subsets_of_the_same_bucket_contents_as_one_version() -> Result<()> {
     let (mock, cluster, _server) = start(&[]).await?;
     let ctl = async |command: &str| {
         let (code, out, error) = cluster.ctl(&[0], &Vec::from_iter(command.split(' '))).await?;

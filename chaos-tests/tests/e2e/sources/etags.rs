@@ -115,7 +115,7 @@ fn model(revision: &str) -> Value {
 }
 
 #[tokio::test]
-async fn new_bytes_arrive_whatever_the_etag_looks_like() -> Result<()> {
+async fn changed_object_is_downloaded_again_although_its_etag_stays_the_same() -> Result<()> {
     let (gateway, url, mut cluster, _server) = start().await?;
     for (index, etag) in [ZEROS, MD5, "default", "", "CNjK4q+/mYQDEAE="]
         .into_iter()
@@ -144,7 +144,7 @@ async fn new_bytes_arrive_whatever_the_etag_looks_like() -> Result<()> {
 }
 
 #[tokio::test]
-async fn object_is_reused_only_if_its_time_is_unchanged_too() -> Result<()> {
+async fn object_with_the_same_etag_is_downloaded_again_only_if_its_modification_time_changed() -> Result<()> {
     let (gateway, _, mut cluster, _server) = start().await?;
     for (revision, step, is_downloaded) in [("first", 1, true), ("untouched", 1, false), ("written", 2, true)]
     {
@@ -188,7 +188,7 @@ async fn a_pin_gets_a_new_version_exactly_when_an_object_was_written() -> Result
 }
 
 #[tokio::test]
-async fn default_revision_of_an_earlier_release_is_kept_only_if_it_recorded_the_time() -> Result<()> {
+async fn revision_derived_by_an_older_release_is_reused_only_if_it_stored_modification_times() -> Result<()> {
     let (gateway, _, mut cluster, _server) = start().await?;
     gateway.lock().objects = vec![("a.dat", SIZE, MD5)];
     for (source, key) in [
@@ -209,7 +209,7 @@ async fn default_revision_of_an_earlier_release_is_kept_only_if_it_recorded_the_
 }
 
 #[tokio::test]
-async fn repeated_revision_is_compared_by_content_if_only_times_differ() -> Result<()> {
+async fn existing_revision_is_compared_by_content_if_only_modification_times_changed() -> Result<()> {
     let (gateway, url, mut cluster, _server) = start().await?;
     for (source, revision) in [("s3://b/m/", "bucket"), (&format!("{url}/b/m/a.dat"), "web")] {
         gateway.lock().objects = vec![("a.dat", SIZE, ZEROS)];
@@ -265,7 +265,7 @@ async fn headers_that_do_not_change_the_file_fail_no_download() -> Result<()> {
 }
 
 #[tokio::test]
-async fn node_keeps_its_copy_when_new_masters_list_the_source_with_other_times() -> Result<()> {
+async fn rejoining_node_keeps_its_copy_when_the_masters_have_other_modification_times_for_it() -> Result<()> {
     let (gateway, _, mut cluster, _server) = start().await?;
     gateway.lock().objects = vec![("a.dat", SIZE, MD5)];
     let (source, node) = ("s3://bucket/m/", cluster.nodes[0].clone());
@@ -332,7 +332,7 @@ async fn bucket_responses_may_disagree_on_the_modification_time() -> Result<()> 
 }
 
 #[tokio::test]
-async fn a_revision_that_was_stored_without_an_etag_keeps_its_identity() -> Result<()> {
+async fn revision_stored_without_an_etag_still_matches_its_source_unless_the_size_changes() -> Result<()> {
     let (gateway, url, mut cluster, _server) = start().await?;
     let (object, web) = ("s3://bucket/m/a.dat", &*format!("{url}/bucket/m/a.dat"));
     for (revision, source, checksum) in [

@@ -32,7 +32,8 @@ async fn gateway(State(version): State<Arc<AtomicU8>>, request: Request) -> Resp
 }
 
 #[tokio::test]
-async fn a_gateway_with_empty_etags_and_ranges_as_200_serves_each_version() -> Result<()> {
+async fn each_version_downloads_from_a_gateway_that_sends_empty_etags_and_status_200_for_ranges() -> Result<()>
+{
     let version = Arc::new(AtomicU8::new(1));
     let (url, _server) = serve(Router::new().fallback(gateway).with_state(version.clone())).await?;
     let environment = [("AWS_ENDPOINT_URL", &*url), ("AWS_SKIP_SIGNATURE", "true")];

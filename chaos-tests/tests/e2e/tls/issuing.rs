@@ -26,7 +26,7 @@ async fn openssl_text(pki: &Pki, stem: &str) -> Result<String> {
 }
 
 #[tokio::test]
-async fn a_key_that_may_have_leaked_is_never_certified_silently() -> Result<()> {
+async fn issuing_reports_a_reused_key_and_refuses_keys_that_may_have_leaked() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let pki = Pki(dir.path().into());
     certs(&pki, "init --master=1 --node=a:1", 0).await?;

@@ -223,7 +223,7 @@ async fn returning_node_gets_the_revocation_list_first_and_keeps_it_across_a_res
 }
 
 #[tokio::test]
-async fn a_masters_key_is_revoked_only_once_it_has_another() -> Result<()> {
+async fn master_key_can_be_revoked_only_after_the_master_gets_a_new_key() -> Result<()> {
     let (mut fleet, pki) = secured(3, 1).await?;
     fleet.join(0, "").await?;
     for id in 1..=3 {
@@ -360,7 +360,7 @@ async fn removal_revokes_a_running_node_and_names_processes_that_cannot_enforce_
 }
 
 #[tokio::test]
-async fn an_id_or_a_reissued_file_never_revokes_the_wrong_one_of_two_keys() -> Result<()> {
+async fn revoking_by_node_id_or_reissued_certificate_is_refused_if_the_key_is_ambiguous() -> Result<()> {
     let (mut fleet, pki) = secured(1, 1).await?;
     fleet.join(0, "").await?;
     fleet.stop(0).await?;

@@ -594,7 +594,7 @@ mod tests {
     }
 
     #[test]
-    fn shards_flow_caps_and_seeds_have_their_own_limits() {
+    fn time_ratio_limit_depends_on_file_count_per_flow_rate_limit_and_seed_count() {
         let limit_between = |setup: fn(&mut Setup), ratios: [f64; 2]| {
             let failures = ratios.map(|r| broken(setup, &[measured(Subject::Mooncake, 4, r)]).len());
             assert_eq!(failures, [0, 1], "{ratios:?}");
@@ -606,7 +606,7 @@ mod tests {
     }
 
     #[test]
-    fn flow_cap_skips_the_comparison_with_one_target() {
+    fn time_is_not_compared_with_the_single_target_run_under_a_per_flow_rate_limit() {
         let eight = measured(Subject::Mooncake, 8, 1.2);
         let all = [measured(Subject::Mooncake, 1, 1.0), eight];
         assert!(broken(|s| s.flow_bits_per_s = Some(5_000_000), &all).is_empty());

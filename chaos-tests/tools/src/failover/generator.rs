@@ -331,7 +331,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seen_counts_held_polls_write_statuses_and_missing_retry_after() {
+    fn load_generator_counts_held_long_polls_write_statuses_and_missing_retry_after_headers() {
         let mut seen = Seen::new(3);
         let long_ago = Instant::now().checked_sub(HELD_AFTER);
         seen.polls[0].sent = long_ago;

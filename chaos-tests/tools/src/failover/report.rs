@@ -575,7 +575,7 @@ mod tests {
     }
 
     #[test]
-    fn hung_disk_slower_than_etcd_or_slow_job_or_poll_after_freeze_misses_target() {
+    fn report_misses_its_target_if_recovery_from_a_hung_disk_or_frozen_master_is_too_slow() {
         for (hung_ms, job_ms, poll_ms, misses) in [
             (1500, 1000, 5000, 0),
             (1501, 1000, 5000, 1),

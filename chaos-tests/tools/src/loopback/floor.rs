@@ -280,17 +280,17 @@ mod tests {
     }
 
     #[test]
-    fn buffered_floor_copies_the_file_unchanged() {
+    fn baseline_transfer_with_buffered_io_copies_the_file_unchanged() {
         copy(100_003, false, false);
     }
 
     #[test]
-    fn direct_floor_copies_full_writes_and_partial_tail_unchanged() {
+    fn baseline_transfer_with_direct_io_copies_a_file_with_a_partial_last_write_unchanged() {
         copy(DIRECT_WRITE_BYTES + 100_003, true, false);
     }
 
     #[test]
-    fn cipher_floor_writes_the_plaintext() {
+    fn encrypted_baseline_transfer_writes_the_decrypted_file() {
         copy(DIRECT_WRITE_BYTES + 100_003, true, true);
     }
 

@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn direct_io_is_compared_with_the_better_floor() {
+    fn direct_io_cpu_and_throughput_are_compared_with_the_better_baseline_transfer() {
         let missed = |mode, took_s, cpu_s| missed(mode, 2, Subject::DirectFloor, took_s, cpu_s);
         assert!(missed(DirectIo::On, 1.91, 1.55).is_empty());
         assert!(missed(DirectIo::On, 9.0, 1.5)[0].contains("CPU is 1.33"));

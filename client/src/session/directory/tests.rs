@@ -56,7 +56,7 @@ fn restart(mut directory: Directory, configured: &str) -> Directory {
 }
 
 #[test]
-fn later_epoch_is_accepted_at_any_address_and_other_cluster_only_at_a_members() {
+fn later_recovery_epoch_is_accepted_anywhere_but_another_cluster_only_at_a_member_address() {
     let running = || after_replacement("a c B C s");
     for mut directory in [restart(running(), "a c B C s"), running()] {
         for (addresses, if_unrelated) in [("a d B", Successor), ("c C s", Foreign)] {
@@ -82,7 +82,7 @@ fn later_epoch_is_accepted_at_any_address_and_other_cluster_only_at_a_members() 
 }
 
 #[test]
-fn cluster_without_an_identity_needs_more_evidence_at_the_address_of_a_removed_member() {
+fn unidentified_cluster_at_a_removed_address_must_know_the_node_and_have_a_later_epoch() {
     let directory = restart(after_replacement("a c s"), "a c s");
     for (members, knows_node, epoch, expected) in [
         ("4 9", false, 0, [Own, Own]),
@@ -153,7 +153,7 @@ fn other_epoch_of_own_cluster_is_recognized_but_does_not_end_the_session() {
 }
 
 #[test]
-fn node_returns_to_its_cluster_unless_the_replacement_has_a_later_epoch() {
+fn node_returns_to_its_original_cluster_unless_the_new_one_has_a_later_recovery_epoch() {
     let own = cluster("1 2 3", "1 2 4", 0);
     for (epoch, returns) in [(0, true), (5, false)] {
         let mut directory = after_replacement("a");

@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scopes() {
+    fn ip_addresses_are_classified_as_loopback_private_public_or_forbidden() {
         let scope = |text: &str| Scope::of(text.parse().unwrap());
         for ip in [
             "127.0.0.1",
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn restricted_name_does_not_resolve_to_a_narrower_scope() {
+    async fn host_name_restricted_to_public_addresses_does_not_resolve_to_loopback() {
         let resolver = Resolver::default();
         let resolve = |r: &Resolver| r.resolve("localhost".parse().unwrap());
         assert!(resolve(&resolver).await.unwrap().count() > 0);

@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn regular_files_are_taken_whatever_the_compression() {
+    fn regular_files_are_extracted_from_plain_and_compressed_tar_layers() {
         let plain = tar(&[("./", Directory), ("./a.json", Regular), ("sub/b", Regular)]);
         for layer in compressed(&plain).into_iter().chain([plain]) {
             let files = unpack(layer.into()).unwrap();

@@ -58,7 +58,7 @@ async fn local_files_are_read_exactly_once() {
 }
 
 #[tokio::test]
-async fn held_blocks_are_not_read_again() {
+async fn blocks_already_in_the_store_are_not_read_from_the_source_again() {
     let (_dir, root) = directory();
     let data = noise(6 * BLOCK, 1);
     let path = source(&root, "f", &data);
@@ -245,7 +245,7 @@ async fn blocks_from_peers_are_kept_only_if_the_checksum_matches() {
 }
 
 #[tokio::test]
-async fn a_copy_that_reproduces_the_seal_needs_no_source() {
+async fn complete_copy_that_matches_the_expected_root_digest_needs_no_source() {
     let (_dir, root) = directory();
     let data = noise(2 * BLOCK, 1);
     let path = source(&root, "f", &data);
@@ -632,7 +632,7 @@ async fn restarted_seed_continues_the_checksum_of_unchanged_blocks() {
 }
 
 #[tokio::test]
-async fn extra_digest_does_not_cover_blocks_of_a_replaced_source() {
+async fn resumed_download_fails_its_sha512_checksum_if_the_source_file_was_replaced() {
     let (mut data, dir) = (noise(12 * BLOCK, 1), tempfile::tempdir().unwrap());
     let mut hasher = crate::checksum::Hasher::new(&aws_lc_rs::digest::SHA512);
     hasher.update(&data);

@@ -96,7 +96,7 @@ async fn a_local_file_is_resumed_only_with_a_matching_record() {
 }
 
 #[tokio::test]
-async fn without_a_validator_a_file_comes_from_one_response() {
+async fn interrupted_download_restarts_from_the_beginning_without_an_etag_or_modification_time() {
     let server = Server::start(|request| {
         let data = noise(SIZE, request.number as u64);
         if request.number != 1 {
@@ -112,7 +112,7 @@ async fn without_a_validator_a_file_comes_from_one_response() {
 }
 
 #[tokio::test]
-async fn with_a_seal_only_missing_blocks_are_read() {
+async fn only_missing_blocks_are_downloaded_if_the_root_digest_is_known() {
     let data = noise(SIZE, 1);
     let server = Server::good(data.clone()).await;
     let seal = Node::without_checksum(SIZE)

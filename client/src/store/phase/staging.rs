@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_are_inherited_unless_the_task_is_the_first_after_a_recent_rescan() {
+    fn existing_blocks_need_a_recheck_unless_the_task_is_the_first_after_a_recent_rescan() {
         let (start, mut held) = (Instant::now(), Bits::new(2));
         held.set(0);
         for (is_first, idle, expected) in [

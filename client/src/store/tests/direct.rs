@@ -38,7 +38,7 @@ fn readers_never_see_stale_pages_while_blocks_are_written_in_parallel() {
 }
 
 #[test]
-fn only_held_direct_blocks_are_served_from_memory() {
+fn only_blocks_written_with_direct_io_and_still_in_the_copy_are_served_from_memory() {
     let dir = tempfile::tempdir().unwrap();
     let store = open_without_checkers(dir.path(), DirectIo::On);
     let copy = begin(&store);

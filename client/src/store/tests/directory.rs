@@ -471,7 +471,7 @@ fn resume_fails_while_an_unrelated_directory_is_at_the_final_path() {
 }
 
 #[test]
-fn concurrent_callers_compute_the_root_once() {
+fn concurrent_callers_compute_the_root_digest_once() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let copy = store.begin(new(&usual())).unwrap();
@@ -490,7 +490,7 @@ fn concurrent_callers_compute_the_root_once() {
 
 /// For sparse files, a block that the rescan finds written no longer counts as reserved space.
 #[test]
-fn rescanned_block_no_longer_counts_as_unallocated() {
+fn block_that_a_rescan_finds_written_no_longer_counts_as_reserved_space() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let copy = store.begin(new(&usual())).unwrap();

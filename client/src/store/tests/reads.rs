@@ -33,7 +33,7 @@ fn first_read_detects_corruption_and_hashes_only_after_a_restart() {
 }
 
 #[test]
-fn the_sealed_digest_overrules_an_outdated_crc() {
+fn block_that_matches_its_committed_digest_is_readable_despite_an_outdated_crc() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let copy = publish(&store, &usual());

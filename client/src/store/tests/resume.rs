@@ -48,7 +48,7 @@ fn commit_does_not_repeat_the_rescan() {
 }
 
 #[test]
-fn commit_reads_only_the_blocks_of_an_earlier_task() {
+fn commit_rereads_only_the_blocks_that_an_earlier_task_wrote() {
     let root = tempfile::tempdir().unwrap();
     assert_eq!(finish(&with_two_blocks(root.path())).unwrap(), HAD_BYTES);
 }

@@ -64,7 +64,7 @@ fn seed_is_asked_only_for_blocks_that_no_relay_has() {
 }
 
 #[test]
-fn the_own_share_is_requested_in_file_order() {
+fn blocks_assigned_to_this_node_are_requested_from_the_seed_in_file_order() {
     let mut c = chooser(4096);
     add(&mut c, 0, traits(0, true));
     add(&mut c, 1, traits(1, false));
@@ -77,7 +77,7 @@ fn the_own_share_is_requested_in_file_order() {
 }
 
 #[test]
-fn every_stripe_advances_in_file_order() {
+fn blocks_are_requested_in_file_order_within_each_stripe_and_no_stripe_is_starved() {
     let mut c = chooser(4096).with_stripes(4);
     add(&mut c, 0, traits(0, true));
     for block in 0..4096 {
@@ -97,7 +97,7 @@ fn every_stripe_advances_in_file_order() {
 }
 
 #[test]
-fn only_receiver_requests_all_blocks_from_seed_unconditionally() {
+fn single_receiver_requests_all_blocks_from_the_seed_even_if_they_were_already_sent() {
     let mut c = chooser(3);
     add(&mut c, 0, traits(0, true));
     (0..3).for_each(|b| {
@@ -236,7 +236,7 @@ fn waiting_for_blocks_that_no_peer_has_is_not_starvation() {
 }
 
 #[test]
-fn gateway_imports_only_its_share_and_before_fetching_within_its_rack() {
+fn rack_gateway_fetches_only_its_assigned_blocks_from_other_racks_and_fetches_them_first() {
     // Three gateways share a rack, and a relay in another rack has every block.
     let names = ["x", "y", "z"];
     let mut imported = BTreeSet::new();
@@ -464,7 +464,7 @@ fn far_slower_peer_is_replaced_unless_it_is_the_only_holder() {
 
 /// A peer that responds to pings but to no request would otherwise hold its requests, and their memory budget, forever.
 #[test]
-fn only_holder_is_dropped_when_it_responds_to_no_request() {
+fn only_peer_with_a_block_is_disconnected_if_it_responds_to_no_request() {
     let mut c = chooser(2);
     add(&mut c, 0, traits(0, true));
     c.announce(0, 0, 0);

@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn memory_timeout_is_busy_for_a_slow_link_and_stuck_for_a_stalled_receiver() {
+    async fn memory_wait_fails_as_busy_if_memory_is_being_freed_and_as_stuck_if_not() {
         let pool = Pool::<()>::new(MIN_POOL_BYTES);
         let send = async |took: Duration| {
             let _memory = pool.reserve_soon(MIN_POOL_BYTES).await?;

@@ -487,7 +487,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_keeps_its_role_until_a_list_names_another() {
+    fn peer_remains_the_seed_until_a_peer_list_names_another_seed() {
         assert!(is_seed(false, true, false), "the list names no seed");
         assert!(!is_seed(false, true, true), "the list names another seed");
         assert!(is_seed(true, false, true), "the list names this peer");

@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn trial_widens_all_peers_if_they_already_use_extra_connections() {
+    fn connection_count_trial_covers_all_peers_only_if_many_extra_connections_are_inbound() {
         let before = Sample {
             total: 8e-6,
             peer: 1e-6,

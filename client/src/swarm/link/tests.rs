@@ -24,7 +24,7 @@ impl FrameReceiver for mpsc::Receiver<Frame> {
 }
 
 #[tokio::test]
-async fn block_reaches_a_fetch_with_a_full_inbox_although_its_lane_closes() {
+async fn block_is_delivered_even_if_its_connection_closes_while_the_event_queue_is_full() {
     let permit = || Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
     let (frames, receiver) = mpsc::channel(1);
     let connection = Connection {

@@ -217,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn block_that_was_queued_but_never_sent_keeps_first_copy_rank() {
+    fn block_that_was_queued_but_never_sent_keeps_the_priority_of_an_unsent_block() {
         let log = Arc::new(Mutex::new(SentLog::default()));
         let ask = |who, at| Reservation::new(log.clone(), (who, 7), false, at);
         (1..=3).for_each(|who| log.lock().connect(who));

@@ -141,7 +141,7 @@ mod tests {
     use futures_util::FutureExt;
 
     #[test]
-    fn each_lane_adds_a_slot_up_to_the_maximum() {
+    fn each_extra_connection_adds_an_upload_slot_up_to_the_maximum() {
         let queue = Arc::new(SlotQueue::new(1, 2));
         let [mut first, mut second, mut third] =
             [1, 2, 3].map(|ticket| Box::pin(queue.clone().take(ticket, Rank::First)));

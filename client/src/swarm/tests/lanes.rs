@@ -86,7 +86,7 @@ fn publish(store: &Store, (m, bytes, seal): &(Arc<Manifest>, Vec<Vec<u8>>, Seal)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lanes_use_the_agreed_base_and_the_cache_is_freed_after_the_transfer() {
+async fn extra_connections_use_the_agreed_delta_base_and_the_cache_is_freed_afterwards() {
     let [older, better, (m, bytes, seal)] = [1, 2, 3].map(weights);
     let (a, b) = (Node::start("a", &m).await, Node::start("b", &m).await);
     a.fill(&bytes, a.all());

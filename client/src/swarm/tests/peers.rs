@@ -162,7 +162,7 @@ async fn change_seed_during_fetch(next: impl Fn(PeerAddress, PeerAddress) -> Vec
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_seed_that_is_no_longer_marked_keeps_its_connection() {
+async fn connection_to_a_peer_is_kept_when_it_is_no_longer_listed_as_the_seed() {
     change_seed_during_fetch(|a, c| vec![a, c]).await;
 }
 
@@ -434,7 +434,7 @@ async fn the_last_block_of_a_closed_connection_is_kept() {
 }
 
 #[tokio::test]
-async fn the_rack_follows_the_leaders_policy() {
+async fn rack_assigned_by_the_leader_overrides_the_configured_rack_until_cleared() {
     let mut options = Options::default();
     options.config.rack = Some("own".into());
     let node = Node::start_with("a", &manifest(&[("f", 1)]), options).await;

@@ -132,7 +132,7 @@ async fn permanent_device_failure_does_not_stop_a_transfer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_whose_bytes_are_wrong_over_tcp_too_is_blamed() {
+async fn peer_is_reported_if_a_block_is_corrupt_over_rdma_and_again_over_tcp() {
     let (m, bytes, seal) = model_of(20);
     let (ours, theirs) = (FakeDevice::new(), FakeDevice::new());
     let a = Node::start_with("a", &m, with_rdma(&theirs)).await;

@@ -170,7 +170,7 @@ async fn fetch_succeeds_if_it_starts_before_the_peer_has_the_model() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_empty_model_waits_for_its_seal_only() {
+async fn fetch_of_an_empty_model_needs_no_peers_and_finishes_once_the_root_digest_arrives() {
     let m = manifest(&[("empty", 0)]);
     let seal = seal_of(&m, &[vec![]]);
     let b = Node::start("b", &m).await;

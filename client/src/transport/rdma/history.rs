@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_working_pair_is_given_up_after_two_failures_in_a_row() {
+    fn working_port_pair_is_marked_failed_after_two_consecutive_failures() {
         let (mut history, ports, now) = (History::default(), PortPair::new(0, 1), Instant::now());
         let peer = history.peer("a", now);
         for (worked, state) in [

@@ -32,7 +32,7 @@ fn an_incomplete_model_is_reported() {
 }
 
 #[test]
-fn a_remote_listing_is_judged_by_names_and_sizes() {
+fn incomplete_model_is_detected_from_file_names_and_sizes_alone() {
     let index = ("model.safetensors.index.json", 900);
     let (state, sharded) = (
         ("trainer_state.json", 900),
@@ -335,7 +335,7 @@ fn files_beyond_the_limit_are_named_as_unchecked() {
 }
 
 #[test]
-fn conversions_and_leftovers_are_not_incomplete() {
+fn converted_models_excluded_weights_and_stray_part_files_pass_the_completeness_check() {
     let header = json!({"__metadata__": {"format": "mlx"}}).to_string();
     let mlx = [&(header.len() as u64).to_le_bytes(), header.as_bytes()].concat();
     let modules = (
@@ -403,7 +403,7 @@ fn an_onnx_graph_needs_all_of_its_external_data() {
 }
 
 #[test]
-fn conversions_may_keep_the_index_of_their_original() {
+fn converted_weights_pass_the_completeness_check_despite_the_originals_shard_index() {
     let index = br#"{"weight_map": {"a": "model-00001-of-00001.safetensors"}}"#;
     for (weights, is_complete) in [
         ("output.safetensors", true),

@@ -101,7 +101,7 @@ fn skipped_files_and_dropped_permissions_are_named_in_warnings() {
 }
 
 #[test]
-fn a_hub_cache_is_read_through_its_links() {
+fn hugging_face_cache_is_listed_through_symlinks_unless_they_are_broken_or_forbidden() {
     let dir = directory(&[
         "models--org--name/blobs/0f",
         "models--org--name/snapshots/abc/config.json",

@@ -65,7 +65,7 @@ fn repositories() -> Vec<Repository> {
 }
 
 #[test]
-fn auto_keeps_what_the_loader_needs_with_or_without_reading_indexes() {
+fn automatic_weight_selection_keeps_the_needed_files_with_or_without_shard_indexes() {
     for repository in repositories() {
         let mut indexes = Declarations::default();
         for read in indexes.documents(&repository.files) {
@@ -85,7 +85,7 @@ fn auto_keeps_what_the_loader_needs_with_or_without_reading_indexes() {
 }
 
 #[test]
-fn a_repository_and_its_selection_are_complete_until_a_shard_is_lost() {
+fn full_and_filtered_repositories_are_complete_but_not_with_any_shard_missing() {
     for repository in repositories() {
         let Repository {
             title, files, kept, ..

@@ -130,7 +130,7 @@ fn a_trainer_may_drop_an_unused_draft_head_and_rewrite_token_ids() {
 }
 
 #[test]
-fn a_tied_head_and_the_spelling_of_infinity_do_not_matter() {
+fn omitting_a_tied_lm_head_needs_no_restart_and_infinity_parses_in_json() {
     let tied = || ("/config.json", json!({"tie_word_embeddings": true}));
     let tensor = |start: u64| json!({"dtype": "BF16", "shape": [2], "data_offsets": [start, 8]});
     let mut both = profile(&[
@@ -192,7 +192,7 @@ fn transformers_5_may_rearrange_the_settings_of_qwen_and_gemma() {
 }
 
 #[test]
-fn a_trainer_may_add_only_the_tokenizers_own_end_token() {
+fn added_eos_token_id_needs_a_restart_unless_it_is_the_tokenizers_eos_token() {
     let ending = |id: u64| {
         let changes = [
             (
@@ -210,7 +210,7 @@ fn a_trainer_may_add_only_the_tokenizers_own_end_token() {
 }
 
 #[test]
-fn files_that_an_engine_reads_only_at_its_start_must_keep_their_meaning() {
+fn change_to_a_file_read_only_at_engine_startup_needs_a_restart_unless_cosmetic() {
     let loaded = profile(&[]).unwrap();
     for (pointer, value, expected) in [
         (

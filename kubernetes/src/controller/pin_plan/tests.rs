@@ -70,14 +70,14 @@ pub(crate) fn updating() -> (Pin, PinDetails) {
 }
 
 #[test]
-fn a_settled_pin_needs_no_write() {
+fn pin_that_matches_the_masters_state_causes_no_request_or_status_change() {
     let (pin, actual) = settled();
     assert_eq!(plan(&pin, Some(&actual)), Ok(None));
     assert_eq!(Some(status(&pin, Some(&actual), None, &at(2))), pin.status);
 }
 
 #[test]
-fn only_a_change_of_the_content_lists_the_source_again() {
+fn pin_edit_resends_the_source_only_if_it_affects_the_models_content() {
     for (field, value, lists) in [
         ("nodeSelector", json!({"pool": "a"}), false),
         ("keep", json!(3), false),
@@ -108,7 +108,7 @@ fn pin_is_applied_again_after_a_restore_of_the_masters() {
 }
 
 #[test]
-fn a_refused_edit_leaves_the_version_in_effect() {
+fn refused_pin_edit_is_shown_in_the_conditions_and_keeps_the_applied_version() {
     for (field, value, reason) in [
         ("source", json!("hf://other/m"), NOT_ALLOWED),
         ("modelId", json!("meta/llama"), INVALID),
@@ -162,7 +162,7 @@ fn pin_is_withdrawn_when_its_namespace_may_no_longer_use_the_source() {
 }
 
 #[test]
-fn the_source_of_the_current_version_counts_until_an_update_switches() {
+fn pin_with_a_forbidden_old_source_is_withdrawn_until_its_update_takes_effect() {
     let (mut pin, actual) = updating();
     let (sources, namespace) = (&["team=hf://org/new".parse().unwrap()], "ops");
     for (actual, is_withdrawn) in [(actual, true), (on_masters("2"), false)] {
@@ -245,7 +245,7 @@ fn every_kept_version_is_listed_while_its_source_is_allowed() {
 }
 
 #[test]
-fn the_status_of_an_earlier_release_names_both_versions_of_an_update() {
+fn status_without_a_version_list_still_yields_the_current_and_pending_versions() {
     let listed = updating().0.status.unwrap();
     let earlier = Status {
         versions: Vec::new(),
@@ -255,7 +255,7 @@ fn the_status_of_an_earlier_release_names_both_versions_of_an_update() {
 }
 
 #[test]
-fn a_team_cannot_name_a_staged_version() {
+fn only_the_controllers_namespace_may_use_pin_and_model_urls_as_sources() {
     let (sources, namespace) = (&["*=*".parse().unwrap()], "ops");
     for source in ["pin://other.chat", "model://other/m@1", " pin://other.chat"] {
         let plan = |team| {
@@ -290,7 +290,7 @@ fn max_reloading_is_sent_until_the_masters_have_it() {
 }
 
 #[test]
-fn a_restored_pin_is_confirmed_without_its_source_unless_it_is_held() {
+fn pin_restored_from_a_backup_is_confirmed_without_resolving_its_source_unless_held() {
     let (pin, mut actual) = updating();
     assert_eq!(plan(&pin, Some(&actual)), Ok(None));
     actual.rollout.unconfirmed = Some(Default::default());
@@ -304,7 +304,7 @@ fn a_restored_pin_is_confirmed_without_its_source_unless_it_is_held() {
 }
 
 #[test]
-fn hold_and_min_ready_are_sent_only_where_they_matter() {
+fn hold_and_min_ready_are_sent_only_if_the_masters_need_to_change_them() {
     let terms = |pin: &Pin, actual: &PinDetails| {
         let body = json!(plan(pin, Some(actual)).unwrap()?.body);
         Some((body.get("hold").cloned(), body.get("min_ready").cloned()))
@@ -421,7 +421,7 @@ fn engines_have_their_own_conditions_and_do_not_affect_ready() {
 }
 
 #[test]
-fn volumes_get_the_good_version_while_it_is_linked_and_allowed() {
+fn volumes_get_the_last_good_version_while_nodes_symlink_to_it_and_it_is_allowed() {
     let (pin, mut actual) = updating();
     let good = actual.pin.current.model_ref.to_string();
     let bad = actual.pin.wanted().model_ref.to_string();

@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_resignation_after_a_takeover_makes_a_master_unfit() {
+    fn master_is_temporarily_unfit_to_lead_only_if_it_resigns_right_after_ousting_a_leader() {
         let (mut candidacy, now) = (Candidacy::default(), Instant::now());
         candidacy.record_resignation(2, now);
         candidacy.record_bypassed_leader(3);

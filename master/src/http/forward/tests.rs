@@ -17,7 +17,7 @@ fn led_by(leader: Option<u64>, is_serving: bool) -> Leadership {
 }
 
 #[test]
-fn decisions() {
+fn request_is_served_forwarded_delayed_or_refused_depending_on_the_known_leader() {
     let table = [
         (led_by(Some(1), true), false, Decision::Serve),
         (led_by(Some(1), true), true, Decision::Serve),
@@ -80,7 +80,7 @@ async fn giving_up_returns_504_with_the_job_id_only_if_a_write_may_have_committe
 }
 
 #[test]
-fn no_effect_status_hides_the_outcome_only_after_a_write_that_may_have_committed() {
+fn retryable_status_leaves_the_outcome_unknown_only_if_a_write_may_have_committed() {
     for (kind, maybe_done, status, hides) in [
         (Kind::Create, true, 429, true),
         (Kind::Create, true, 408, true),

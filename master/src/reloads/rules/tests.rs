@@ -199,7 +199,7 @@ fn failed_reload_keeps_the_rollout_stopped_after_its_node_or_the_limit_is_remove
 }
 
 #[test]
-fn the_turn_of_a_dead_engine_stays_open_under_later_versions_and_leaders() {
+fn dead_engine_keeps_its_reload_slot_across_version_and_leader_changes() {
     for has_stopped in [false, true] {
         let mut fleet = Fleet::new("1", 3);
         fleet.report(0, Unreachable);
@@ -216,7 +216,7 @@ fn the_turn_of_a_dead_engine_stays_open_under_later_versions_and_leaders() {
 }
 
 #[test]
-fn the_turn_of_a_vanished_engine_stays_open_until_a_resume_or_its_nodes_removal() {
+fn vanished_engine_keeps_its_reload_slot_until_the_rollout_resumes_or_its_node_is_removed() {
     for is_removed in [false, true] {
         let mut fleet = Fleet::new("1", 3);
         fleet.report(0, Loading);
@@ -232,7 +232,7 @@ fn the_turn_of_a_vanished_engine_stays_open_until_a_resume_or_its_nodes_removal(
 }
 
 #[test]
-fn unused_turn_closes_only_when_its_node_or_follow_reports_it_gone() {
+fn unused_reload_slot_is_freed_only_when_the_engine_is_reported_gone() {
     let mut fleet = Fleet::new("1", 3);
     fleet.after(0);
     fleet.silent = 1;
@@ -250,7 +250,7 @@ fn unused_turn_closes_only_when_its_node_or_follow_reports_it_gone() {
 }
 
 #[test]
-fn an_abandoned_turn_closes_although_the_engine_is_down() {
+fn reload_slot_that_an_engine_gives_back_is_freed_even_if_the_engine_is_unreachable() {
     let mut fleet = Fleet::new("1", 2);
     fleet.report(0, Loading);
     let slots = fleet.edit(0, |it| {
@@ -260,7 +260,7 @@ fn an_abandoned_turn_closes_although_the_engine_is_down() {
 }
 
 #[test]
-fn reloaded_engine_counts_while_down_and_only_its_failure_stops_the_rollout() {
+fn engine_down_after_reload_counts_against_the_limit_but_stops_rollout_only_if_failed() {
     let mut fleet = Fleet::new("1", 5);
     fleet.report(0, Loaded);
     fleet.edit(0, |it| it.status = Unreachable);
@@ -274,7 +274,7 @@ fn reloaded_engine_counts_while_down_and_only_its_failure_stops_the_rollout() {
 }
 
 #[test]
-fn engine_death_after_the_last_turn_stops_the_rollout_once_follow_reports_it() {
+fn engine_death_after_the_last_reload_stops_the_rollout_once_it_is_reported_as_failed() {
     let mut fleet = Fleet::new("1", 3);
     (0..3).for_each(|engine| drop(fleet.report(engine, Loaded)));
     fleet.after(29);
@@ -299,7 +299,7 @@ fn engine_death_after_its_version_became_good_does_not_block_the_next_rollout() 
 }
 
 #[test]
-fn unavailable_engines_queue_separately_and_their_failures_do_not_stop_the_rollout() {
+fn unavailable_engines_reload_outside_the_limit_and_their_failures_do_not_stop_rollout() {
     let mut fleet = Fleet::new("1", 4);
     for (_, report) in &mut fleet.engines[..2] {
         report.availability = Some(Unavailable);
@@ -313,7 +313,7 @@ fn unavailable_engines_queue_separately_and_their_failures_do_not_stop_the_rollo
 }
 
 #[test]
-fn engines_that_start_sleep_or_need_a_restart_neither_count_nor_enlarge_the_limit() {
+fn starting_paused_or_restart_needing_engines_neither_use_nor_raise_the_reload_limit() {
     let mut fleet = Fleet::new("50%", 3);
     assert_eq!(fleet.report(0, Loaded), [1]);
     fleet.edit(0, |it| {
@@ -334,7 +334,7 @@ fn load_running_during_a_rollback_counts_against_the_limit_until_it_is_overdue()
 }
 
 #[test]
-fn an_engine_has_three_attempts_at_the_good_version_and_one_more_with_each_resume() {
+fn engine_gets_three_tries_to_load_the_known_good_version_and_one_more_per_resume() {
     let mut fleet = Fleet::new("1", 1);
     fleet.report(0, Loaded);
     fleet.switch("good");
@@ -349,7 +349,7 @@ fn an_engine_has_three_attempts_at_the_good_version_and_one_more_with_each_resum
 }
 
 #[test]
-fn the_current_version_is_good_30_s_after_its_last_turn_if_most_engines_are_healthy() {
+fn version_becomes_known_good_30_s_after_the_last_reload_if_most_engines_are_healthy() {
     for (limit, crashes, good) in [
         ("1", 0, "new"),
         ("1", 2, "good"),
@@ -367,7 +367,7 @@ fn the_current_version_is_good_30_s_after_its_last_turn_if_most_engines_are_heal
 }
 
 #[test]
-fn the_good_version_advances_although_no_rollout_finishes() {
+fn known_good_version_advances_even_if_every_rollout_is_superseded_before_it_finishes() {
     let mut fleet = Fleet::new("1", 5);
     for step in 0..30 {
         fleet.switch_and_load(1, |_| false);
@@ -388,7 +388,7 @@ fn version_with_a_stopped_rollout_never_becomes_the_good_version() {
 }
 
 #[test]
-fn candidate_is_replaced_if_only_a_dead_engine_has_it() {
+fn newer_version_becomes_known_good_if_only_a_dead_engine_loaded_the_previous_one() {
     let mut fleet = Fleet::new("2", 3);
     fleet.report(0, Loaded);
     fleet.report(0, Unreachable);
@@ -400,7 +400,7 @@ fn candidate_is_replaced_if_only_a_dead_engine_has_it() {
 }
 
 #[test]
-fn stop_and_down_engines_recorded_by_release_0_6_0_still_block_turns() {
+fn stopped_rollout_and_down_engines_recorded_by_release_0_6_0_still_block_reloads() {
     let mut fleet = Fleet::new("1", 3);
     let casualty = (fleet.engines[0].0.clone(), "e".to_owned());
     (fleet.reloads.failure, fleet.reloads.members) = (Some("why".into()), [7].into());
@@ -458,7 +458,7 @@ fn neither_bad_versions_nor_broken_engines_starve_an_engine() {
 }
 
 #[test]
-fn a_broken_engine_whose_restarts_erase_its_failures_starves_no_other() {
+fn broken_engine_whose_failure_count_resets_does_not_starve_others_of_reload_slots() {
     let mut fleet = Fleet::new("1", 4);
     for expected in [&[0, 1][..], &[1], &[2, 3, 0, 1]] {
         assert_eq!(fleet.switch_and_load(4, |engine| engine == 1), expected);
@@ -467,7 +467,7 @@ fn a_broken_engine_whose_restarts_erase_its_failures_starves_no_other() {
 }
 
 #[test]
-fn a_repaired_engine_gets_a_turn_however_often_it_has_failed() {
+fn repaired_engine_eventually_gets_a_reload_slot_however_often_it_has_failed() {
     let mut fleet = Fleet::new("1", 4);
     fleet.engines[0].1.failed_loads = u32::MAX;
     let turn = (0..110).find(|_| fleet.switch_and_load(1, |_| false) == [0]);

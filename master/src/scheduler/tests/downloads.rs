@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn targets_start_with_the_download_and_nothing_is_sent_twice() {
+fn targets_start_replicating_during_the_seeds_download_and_no_assignment_is_sent_twice() {
     let mut sim = Sim::new(3);
     sim.create(0, 0, 0, &[0, 1, 2]);
     let first = sim.reconcile();
@@ -72,7 +72,7 @@ fn transient_failure_is_retried_after_a_delay() {
 }
 
 #[test]
-fn the_second_seed_takes_over() {
+fn second_jobs_seed_downloads_the_model_after_the_first_jobs_seed_fails() {
     let mut sim = Sim::new(4);
     sim.fake(0).fails = Some(failure(false));
     sim.create(0, 0, 0, &[0, 2]);

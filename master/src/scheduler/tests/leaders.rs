@@ -91,7 +91,7 @@ fn new_leader_waits_for_inventories_before_it_downloads_again() {
 }
 
 #[test]
-fn node_that_had_a_session_gets_no_reconnect_window() {
+fn node_lost_after_connecting_to_a_new_leader_is_down_after_only_the_grace_period() {
     let mut sim = Sim::new(2);
     sim.new_leader();
     sim.connect(0);

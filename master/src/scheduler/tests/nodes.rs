@@ -26,7 +26,7 @@ fn dead_target_fails_after_the_grace_period() {
 }
 
 #[test]
-fn a_cut_off_node_keeps_its_job_while_leadership_is_about_to_move() {
+fn job_of_a_node_that_cannot_reach_the_leader_does_not_fail_while_leadership_may_move() {
     let mut sim = Sim::new(2);
     sim.fake(1).paused = true;
     sim.create(0, 0, 0, &[0, 1]);

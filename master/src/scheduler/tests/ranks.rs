@@ -33,7 +33,7 @@ fn report(sim: &mut Sim, i: usize, m: usize, reason: Option<WaitReason>) {
 }
 
 #[test]
-fn slot_goes_to_drain_then_waiter_then_priority_and_preemption_is_no_failure() {
+fn transfer_slot_goes_to_drains_then_awaited_models_then_by_priority_without_failures() {
     let mut sim = with_holder(3);
     sim.fake(2).paused = false;
     sim.create(102, 2, 2, &[2]);
@@ -145,7 +145,7 @@ fn download_inherits_the_rank_of_a_waiting_target() {
 }
 
 #[test]
-fn yielding_stops_the_stall_timers_of_a_relay_and_of_the_nodes_behind_it() {
+fn queued_transfer_suspends_the_stall_timers_of_its_node_and_of_downstream_nodes() {
     let mut sim = with_holder(3);
     sim.create(0, 0, 0, &[1, 2]);
     sim.settle();
@@ -233,7 +233,7 @@ fn blocked_transfer_is_stopped_when_a_better_ranked_one_is_unblocked() {
 }
 
 #[test]
-fn only_the_best_blocked_transfer_keeps_running_beside_an_unresumable_one() {
+fn only_the_top_ranked_blocked_transfer_keeps_running_beside_an_unresumable_transfer() {
     let mut sim = with_holder(2);
     sim.limit(1, 1);
     for m in 0..2 {

@@ -148,7 +148,7 @@ fn higher_priority_asks_for_space_first_if_both_do_not_fit() {
 }
 
 #[test]
-fn priority_on_a_node_is_the_highest_of_its_jobs_there() {
+fn transfer_priority_on_a_node_is_the_highest_of_the_models_jobs_targeting_that_node() {
     let mut sim = Sim::new(3);
     sim.limit(1, 1);
     sim.limit(2, 1);
@@ -294,7 +294,7 @@ fn changed_limit_applies_from_the_next_registration() {
 }
 
 #[test]
-fn transfer_holds_no_slot_between_two_attempts_and_then_takes_it_back() {
+fn failed_transfer_frees_its_slot_during_the_retry_delay_and_then_takes_it_back() {
     let mut sim = Sim::new(1);
     sim.limit(0, 1);
     sim.fake(0).fails = Some(failure(true));

@@ -93,7 +93,7 @@ fn stalled_download_becomes_a_replication_when_a_holder_returns() {
 }
 
 #[test]
-fn download_continues_for_a_job_with_the_same_source_and_seed() {
+fn canceled_jobs_download_continues_for_another_job_with_the_same_source_and_seed() {
     let mut sim = with_jobs(&[(0, 0), (0, 0), (1, 1)]);
     sim.cancel(0);
     sim.settle();
@@ -101,7 +101,7 @@ fn download_continues_for_a_job_with_the_same_source_and_seed() {
 }
 
 #[test]
-fn only_a_long_pause_moves_the_download_and_only_to_another_source() {
+fn download_moves_only_on_a_long_source_backoff_and_only_to_a_different_source() {
     for (pause_ms, other, expected) in [
         (20_000, (0, 1), 0),
         (120_000, (1, 0), 0),

@@ -384,7 +384,7 @@ fn check_snapshot(name: &str, state: &State) -> State {
 }
 
 #[test]
-fn entries_with_numbered_fields_are_frozen() {
+fn log_entries_with_numbered_fields_match_their_golden_files() {
     for (name, command) in commands() {
         let entry = log::Entry::try_from(command).unwrap();
         let bytes = entry.encode().unwrap();
@@ -394,7 +394,7 @@ fn entries_with_numbered_fields_are_frozen() {
 }
 
 #[test]
-fn entries_of_cluster_version_13_are_frozen() {
+fn log_entries_of_cluster_version_13_match_their_golden_files() {
     let download = log::Mutation::AuthoriseNetworkDownload {
         model: model(),
         generation: 1,
@@ -421,7 +421,7 @@ fn entries_of_cluster_version_13_are_frozen() {
 }
 
 #[test]
-fn entries_of_cluster_version_14_are_frozen() {
+fn log_entries_of_cluster_version_14_match_their_golden_files() {
     let mut slot = log::ReloadSlot::new(node(), "engine".into(), 7);
     slot.is_started = true;
     let reloads = |rejected| log::Mutation::SetReloads {
@@ -449,7 +449,7 @@ fn entries_of_cluster_version_14_are_frozen() {
 }
 
 #[test]
-fn entries_of_cluster_version_18_are_frozen() {
+fn log_entries_of_cluster_version_18_match_their_golden_files() {
     use log::EngineOutcome::{Down, Failed, Lost, LostAfterReload, Reloaded, Serving};
     let outcomes = [
         None,
@@ -493,7 +493,7 @@ fn entries_of_cluster_version_18_are_frozen() {
 }
 
 #[test]
-fn a_candidate_of_cluster_version_22_is_frozen() {
+fn rollout_candidate_entry_of_cluster_version_22_matches_its_golden_file() {
     let progress = log::RolloutProgress {
         candidate: Some(model()),
         earlier_good: Some(model()),
@@ -514,7 +514,7 @@ fn a_candidate_of_cluster_version_22_is_frozen() {
 }
 
 #[test]
-fn entries_of_cluster_version_21_are_frozen() {
+fn log_entries_of_cluster_version_21_match_their_golden_files() {
     let entry = |reloaded: &[bool], members: Option<[u32; 2]>| {
         let reloaded = reloaded
             .iter()
@@ -545,7 +545,7 @@ fn entries_of_cluster_version_21_are_frozen() {
 }
 
 #[test]
-fn pin_request_of_cluster_version_22_is_frozen() {
+fn pin_request_of_cluster_version_22_matches_its_golden_file() {
     let text = |text: &str| Some(text.to_owned());
     let request = crate::StoredRequest {
         source: "hf://org/m@v1".into(),
@@ -577,7 +577,7 @@ fn pin_request_of_cluster_version_22_is_frozen() {
 }
 
 #[test]
-fn entries_of_cluster_version_15_are_frozen() {
+fn log_entries_of_cluster_version_15_match_their_golden_files() {
     use log::ExtraDigests::{Matched, Unmatched};
     let sealed = |extra_digests| {
         log::Mutation::Seal {
@@ -598,7 +598,7 @@ fn entries_of_cluster_version_15_are_frozen() {
 
 /// The job in this snapshot has lost a copy, and an attempt has failed after fetching 200 MiB of it again.
 #[test]
-fn job_record_of_cluster_version_16_is_frozen() {
+fn golden_snapshot_of_cluster_version_16_round_trips_with_a_jobs_refetched_bytes() {
     let path = directory().join(NUMBERED).join("snapshot_with_lost_copy.hex");
     let bytes = unhex(&std::fs::read_to_string(path).unwrap());
     let state = State::decode_snapshot(&bytes).unwrap();
@@ -647,7 +647,7 @@ fn new_model_records_its_time_from_cluster_version_22() {
 
 /// A golden snapshot of each format stays readable, and decodes to the same state.
 #[test]
-fn snapshots_are_frozen() {
+fn golden_snapshots_still_decode_to_the_same_state() {
     let read = check_snapshot(SNAPSHOT, &state());
     assert_eq!(read.jobs().count(), 2);
     assert!(read.past_job(&job()).is_some());

@@ -73,7 +73,7 @@ async fn four_nodes_share_one_slow_download_and_keep_serving_without_masters() -
 }
 
 #[tokio::test]
-async fn listing_with_masked_hashes_is_not_reused_for_its_commit() -> Result<()> {
+async fn pull_through_download_succeeds_after_an_earlier_hub_listing_had_masked_hashes() -> Result<()> {
     let (mock, _, mut cluster, _servers) = start(1).await?;
     let hubs = enable_hubs(&mut cluster, &["--hub-pull-through"]).await?;
     cluster.wait_ready().await?;

@@ -22,7 +22,7 @@ fn new_peer_gets_one_request_at_a_time_until_a_block_is_verified() {
 }
 
 #[test]
-fn the_window_covers_every_connection_within_the_budget() {
+fn request_window_grows_with_the_connection_count_up_to_the_byte_budget() {
     for (budget_blocks, expected) in [(1000, 200), (10, 10)] {
         let mut c = chooser(400).with_window_bytes(budget_blocks * u64::from(BS));
         add(&mut c, 0, traits(0, false));

@@ -244,7 +244,7 @@ async fn failed_port_is_skipped_on_the_next_dial_and_retried_later() {
 }
 
 #[tokio::test]
-async fn the_search_starts_over_when_every_pair_has_failed() {
+async fn port_pairs_are_tried_again_once_all_of_them_have_failed() {
     let (a, b) = (Host::on(&[0]), Host::on(&[0]));
     a.devices[0].deafen(true);
     assert!(a.dial(&b).await.is_none());
@@ -254,7 +254,7 @@ async fn the_search_starts_over_when_every_pair_has_failed() {
 
 /// A server that restarts has no history, and chooses the same pairs every time.
 #[tokio::test]
-async fn the_search_settles_with_a_server_that_repeats_failed_pairs() {
+async fn port_pairing_converges_even_if_the_server_forgets_which_pairs_failed() {
     let a = Host::on(&[0, 1]);
     assert!(a.settle(&Host::on(&[0, 9])).await > 1);
     assert_eq!(a.settle(&Host::on(&[0, 9])).await, 1);

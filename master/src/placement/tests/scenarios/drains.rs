@@ -16,7 +16,7 @@ fn two_nodes_that_drain_together_do_not_rely_on_each_other() {
 }
 
 #[test]
-fn drain_repairs_a_corrupt_keeper_and_replaces_a_missing_one() {
+fn drain_restores_corrupt_and_missing_copies_on_the_remaining_node() {
     on_fleet::<2>(2, |sim, nodes| {
         let models = [model("m", 1), model("m", 2)];
         models
@@ -127,7 +127,7 @@ fn a_drain_waits_for_the_repair_of_an_only_copy() {
 }
 
 #[test]
-fn a_drain_is_not_blocked_while_the_other_holder_reports_damage() {
+fn drain_is_not_reported_as_blocked_while_the_other_nodes_corrupt_copy_is_repaired() {
     on_fleet::<2>(1, |sim, nodes| {
         let both = model("m", 1);
         put(sim, &both, nodes);

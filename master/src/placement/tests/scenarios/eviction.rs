@@ -40,7 +40,7 @@ fn an_eviction_does_not_rely_on_a_draining_node() {
 }
 
 #[test]
-fn a_keeper_is_reread_only_when_copies_are_few_and_only_once_an_hour() {
+fn eviction_rereads_the_surviving_copy_only_if_few_are_left_and_it_was_not_just_reread() {
     on_fleet::<5>(1, |sim, nodes| {
         put(sim, &model("m", 0), nodes);
         for (i, rereads) in [0, 0, 1, 1].into_iter().enumerate() {
@@ -79,7 +79,7 @@ fn delay_eviction(sim: &mut Sim, nodes: &[NodeId; 2]) -> ModelRef {
 }
 
 #[test]
-fn delayed_eviction_is_withdrawn_if_the_keeper_is_gone_or_corrupt() {
+fn delayed_eviction_is_withdrawn_if_the_other_copy_is_gone_or_corrupt() {
     for is_gone in [true, false] {
         on_fleet::<2>(1, |sim, nodes| {
             let old = delay_eviction(sim, nodes);

@@ -17,7 +17,7 @@ fn assert_all_link(sim: &mut Sim, nodes: &[NodeId], revision: &str) {
 }
 
 #[test]
-fn each_network_downloads_once_across_failovers_and_never_behind_nat() {
+fn each_network_downloads_once_despite_leader_changes_and_nodes_behind_nat() {
     on_fleet::<12>(3, |sim, nodes| {
         split(sim, nodes, 4);
         nodes
@@ -50,7 +50,7 @@ fn a_small_network_in_a_large_fleet_downloads_once_although_its_nodes_are_not_ne
 }
 
 #[test]
-fn a_brief_outage_costs_no_download() {
+fn brief_network_partition_causes_no_second_download_from_the_source() {
     on_fleet::<4>(3, |sim, nodes| {
         split(sim, nodes, 2);
         sim.pin("chat", &model("chat", 1), on_pool("gpu"), false);
@@ -63,7 +63,7 @@ fn a_brief_outage_costs_no_download() {
 }
 
 #[test]
-fn a_gateway_that_is_no_target_downloads_for_targets_without_access_or_behind_nat() {
+fn non_target_node_downloads_for_targets_that_lack_source_access_or_are_behind_nat() {
     for (access, is_behind_nat) in [
         (Access::None, false),
         (Access::Claimed, false),
@@ -154,7 +154,7 @@ fn network_download_finishes_after_the_holders_in_the_other_network_are_lost() {
 }
 
 #[test]
-fn copy_behind_nat_is_not_a_keeper_for_evictions_or_drains() {
+fn copy_behind_nat_does_not_allow_evicting_or_draining_the_only_reachable_copy() {
     on_fleet::<2>(1, |sim, nodes| {
         let only = model("m", 1);
         sim.node(&nodes[1]).is_behind_nat = true;
@@ -174,7 +174,7 @@ fn copy_behind_nat_is_not_a_keeper_for_evictions_or_drains() {
 }
 
 #[test]
-fn neither_a_download_nor_the_last_holder_can_be_deleted_while_targets_wait() {
+fn deletion_is_refused_on_the_downloading_node_and_the_last_holder_while_targets_wait() {
     on_fleet::<3>(3, |sim, nodes| {
         let only = model("m", 1);
         put(sim, &only, &nodes[..1]);

@@ -76,7 +76,7 @@ fn update_waits_for_existing_nodes_but_not_for_newly_joined_ones() {
 }
 
 #[test]
-fn a_pool_that_returns_from_zero_falls_back_if_the_update_cannot_be_downloaded() {
+fn new_node_uses_the_previous_version_until_an_update_made_without_nodes_is_downloaded() {
     on_fleet::<1>(3, |sim, nodes| {
         update(sim, 1);
         sim.disconnect(&nodes[0]);
@@ -120,7 +120,7 @@ fn previous_version_stays_protected_after_an_update_to_it_is_abandoned() {
 }
 
 #[test]
-fn updates_of_several_pins_share_space_for_one_more_version() {
+fn updates_of_three_pins_all_finish_with_disk_space_for_only_one_extra_version() {
     for keep in [1, 2] {
         on_fleet::<3>(3 * keep + 1, |sim, _| {
             let settings = PinSettings {
@@ -147,7 +147,7 @@ fn updates_of_several_pins_share_space_for_one_more_version() {
 }
 
 #[test]
-fn updates_that_took_the_last_space_on_different_nodes_both_finish() {
+fn two_pin_updates_finish_although_each_took_the_last_free_space_on_a_different_node() {
     for keep in [1, 2] {
         on_fleet::<2>(2 * keep + 1, |sim, nodes| {
             let settings = PinSettings {
@@ -218,7 +218,7 @@ fn failing_update_does_not_reserve_space_against_later_updates() {
 }
 
 #[test]
-fn keep_1_retains_old_version_until_an_update_made_without_nodes_is_staged() {
+fn pin_keeping_one_version_retains_the_old_one_until_a_newer_one_is_staged() {
     on_fleet::<1>(3, |sim, [holder]| {
         let settings = PinSettings {
             keep: 1,
@@ -260,7 +260,7 @@ fn pin_with_count_prefers_a_node_that_can_evict_to_one_that_is_too_small() {
 }
 
 #[test]
-fn a_pin_with_a_count_finds_nodes_that_reconnect_without_a_log_entry() {
+fn pin_with_a_replica_count_is_placed_on_nodes_that_reconnect_without_a_raft_log_entry() {
     on_fleet::<2>(3, |sim, nodes| {
         let sessions = std::mem::take(&mut sim.observed.sessions);
         sim.fail_over();
@@ -346,7 +346,7 @@ fn old_versions_are_released_by_clearing_keep_last_copy_not_by_deleting_the_pin(
 }
 
 #[test]
-fn main_branch_follows_the_pins_switch_and_rollback() {
+fn main_resolves_to_the_pins_current_version_after_an_update_and_a_rollback() {
     on_fleet::<2>(3, |sim, nodes| {
         let main = |sim: &Sim| sim.main_on(&nodes[0], "chat").unwrap().0;
         update(sim, 1);
@@ -369,7 +369,7 @@ fn main_branch_follows_the_pins_switch_and_rollback() {
 }
 
 #[test]
-fn every_node_keeps_its_link_until_a_new_target_has_one() {
+fn old_nodes_keep_the_symlink_of_a_retargeted_pin_until_a_newly_selected_node_has_it() {
     on_fleet(4, |sim, nodes: &[_; 3]| {
         update(sim, 1);
         sim.pin("chat", &model("chat", 1), on_pool("typo"), false);

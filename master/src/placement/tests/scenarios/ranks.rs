@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn new_node_with_space_for_one_model_stages_the_best_ranked() {
+fn new_node_with_space_for_one_model_stages_the_awaited_or_else_highest_priority_one() {
     for (awaited, winner) in [(None, "b"), (Some("c"), "c")] {
         on_fleet::<1>(4, |sim, _| {
             for (name, priority) in [("a", 0), ("b", 10), ("c", 0)] {

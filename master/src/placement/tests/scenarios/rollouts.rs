@@ -31,7 +31,7 @@ fn label(sim: &mut Sim, node: &NodeId, key: &str, value: &str) {
 }
 
 #[test]
-fn a_node_keeps_its_link_until_its_replacement_has_one() {
+fn node_keeps_the_pins_symlink_until_its_replacement_node_has_the_symlink() {
     for how in ["drain", "relabel", "retarget"] {
         on_fleet::<2>(3, |sim, nodes @ [old, new]| {
             counted(sim, "chat", 1, 1);
@@ -63,7 +63,7 @@ fn a_node_keeps_its_link_until_its_replacement_has_one() {
 }
 
 #[test]
-fn a_draining_node_keeps_its_link_if_its_replacement_dies_or_fails() {
+fn draining_node_keeps_the_pins_symlink_if_its_replacement_node_dies_or_fails() {
     on_fleet::<2>(3, |sim, nodes @ [old, new]| {
         counted(sim, "chat", 1, 1);
         sim.node(new).is_read_only = true;
@@ -94,7 +94,7 @@ fn returning_node_is_chosen_again_and_the_transfer_to_its_replacement_stops() {
 }
 
 #[test]
-fn a_pool_that_boots_node_by_node_moves_no_pin() {
+fn nodes_reconnecting_one_by_one_do_not_cause_pinned_models_to_move_between_them() {
     on_fleet::<3>(2, |sim, nodes| {
         ["a", "b", "c"].iter().for_each(|name| counted(sim, name, 1, 1));
         nodes.iter().for_each(|id| sim.disconnect(id));
@@ -160,7 +160,7 @@ fn failing_update_is_skipped_for_the_queued_one() {
 }
 
 #[test]
-fn min_ready_switches_without_a_straggler_which_keeps_its_link() {
+fn pin_switches_version_at_min_ready_and_the_lagging_node_keeps_its_old_symlink() {
     on_fleet::<4>(3, |sim, nodes| {
         update(sim, 1);
         sim.node(&nodes[3]).is_read_only = true;
@@ -196,7 +196,7 @@ fn restarting_the_node_where_an_update_fails_does_not_switch_the_pin() {
 }
 
 #[test]
-fn held_update_stays_pending_without_nodes_and_new_node_gets_current_version_first() {
+fn held_pin_update_is_staged_but_not_activated_and_new_node_gets_current_version_first() {
     on_fleet::<1>(3, |sim, [node]| {
         update(sim, 1);
         sim.stop_cleanly(node);
@@ -224,7 +224,7 @@ fn held_update_stays_pending_without_nodes_and_new_node_gets_current_version_fir
 }
 
 #[test]
-fn a_cordoned_node_keeps_its_link_and_gets_nothing_new() {
+fn cordoned_node_keeps_its_old_symlink_and_receives_no_new_versions() {
     on_fleet::<2>(3, |sim, nodes @ [cordoned, other]| {
         update(sim, 1);
         assert_eq!(linked(sim, nodes), nodes);
@@ -243,7 +243,7 @@ fn a_cordoned_node_keeps_its_link_and_gets_nothing_new() {
 }
 
 #[test]
-fn nodes_that_use_a_version_get_it_beyond_the_count() {
+fn nodes_using_a_pinned_version_receive_it_even_beyond_the_pins_replica_count() {
     on_fleet::<3>(3, |sim, nodes| {
         (1..=2).for_each(|revision| counted(sim, "chat", revision, 1));
         for (users, expected) in [(&nodes[1..], &nodes[1..]), (&nodes[2..], &nodes[2..])] {
@@ -301,7 +301,7 @@ fn source_with_wrong_content_is_retried_with_backoff_even_as_nodes_join() {
 }
 
 #[test]
-fn old_node_keeps_link_and_copy_until_the_pins_new_node_has_joined_and_staged() {
+fn old_node_keeps_symlink_and_copy_until_the_pins_new_node_has_joined_and_staged() {
     on_fleet::<1>(3, |sim, [old]| {
         let (new, only) = (NodeId("new".into()), model("chat", 1));
         update(sim, 1);
@@ -367,7 +367,7 @@ fn next_update_waits_for_a_node_that_missed_the_previous_one() {
 }
 
 #[test]
-fn main_returns_to_the_fleets_pin_when_a_canary_is_deleted() {
+fn main_resolves_to_the_remaining_pins_version_after_a_canary_pin_is_deleted() {
     on_fleet::<1>(3, |sim, [node]| {
         update(sim, 1);
         sim.pin("canary", &model("chat", 2), on_pool("gpu"), false);

@@ -58,7 +58,7 @@ fn the_node_that_listed_the_source_is_tried_again_after_an_outage() {
 }
 
 #[test]
-fn after_a_failure_the_listing_node_is_tried_before_nodes_with_the_base() {
+fn failed_download_is_retried_on_the_node_that_listed_the_source_before_other_nodes() {
     on_fleet::<40>(3, |sim, nodes| {
         update(sim, 1);
         nodes
@@ -103,7 +103,7 @@ fn repair_finds_the_only_node_with_source_access_in_a_large_fleet() {
 }
 
 #[test]
-fn one_check_serves_a_backlog_of_jobs() {
+fn queued_jobs_for_an_already_staged_model_all_complete_at_the_same_time() {
     let (mut sim, nodes) = (Sim::new(0, None), [NodeId("n0".into())]);
     sim.join(&nodes[0], "gpu", 1, Access::Real);
     put(&mut sim, &model("m", 1), &nodes);
@@ -117,7 +117,7 @@ fn one_check_serves_a_backlog_of_jobs() {
 }
 
 #[test]
-fn a_pin_keeps_its_seed_after_a_cancellation_or_a_deadline() {
+fn pin_retries_with_the_same_seed_node_after_its_job_is_canceled_or_times_out() {
     for deadline_s in [None, Some(1)] {
         on_fleet::<1>(3, |sim, nodes| {
             for i in 0..4 {

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn copies_that_a_backup_does_not_know_are_evictable_except_the_last() {
+fn copies_made_after_the_restored_backup_are_evictable_except_the_last_one() {
     on_fleet::<2>(1, |sim, nodes| {
         let backup = sim.state.encode_snapshot();
         put(sim, &model("m", 1), nodes);
@@ -15,7 +15,7 @@ fn copies_that_a_backup_does_not_know_are_evictable_except_the_last() {
 }
 
 #[test]
-fn a_drain_waits_for_copies_that_a_backup_does_not_know() {
+fn drain_waits_to_replicate_copies_made_after_the_restored_backup() {
     on_fleet::<2>(1, |sim, nodes| {
         sim.set_draining(&nodes[0], true);
         let backup = sim.state.encode_snapshot();
@@ -33,7 +33,7 @@ fn a_drain_waits_for_copies_that_a_backup_does_not_know() {
 }
 
 #[test]
-fn a_restore_does_not_repeat_a_deletion() {
+fn restoring_a_backup_does_not_delete_a_model_that_was_deleted_and_staged_again() {
     on_fleet::<1>(1, |sim, nodes| {
         let only = model("m", 1);
         put(sim, &only, nodes);
@@ -52,7 +52,7 @@ fn a_restore_does_not_repeat_a_deletion() {
 }
 
 #[test]
-fn a_copy_with_other_content_is_listed_and_never_evicted() {
+fn copy_with_a_mismatched_manifest_is_reported_as_an_error_and_not_evicted() {
     on_fleet::<2>(1, |sim, nodes| {
         let (name, id) = (model("m", 1), &nodes[0]);
         put(sim, &name, nodes);

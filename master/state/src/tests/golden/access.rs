@@ -86,7 +86,7 @@ fn snapshot_7_keeps_limits_creators_and_histories() {
 }
 
 #[test]
-fn a_scoped_token_deletes_only_its_own_pin() {
+fn scoped_token_deletes_a_pin_only_if_its_scope_covers_the_pin() {
     let mut state = current();
     configure(&mut state, 7);
     assert_eq!(apply(&mut state, by("other/*", delete())), Reply::NotFound);
@@ -95,7 +95,7 @@ fn a_scoped_token_deletes_only_its_own_pin() {
 }
 
 #[test]
-fn histories_and_scopes_are_bounded() {
+fn pin_history_length_and_total_size_of_token_scopes_are_limited() {
     let mut state = current();
     (0..150).for_each(|round| configure(&mut state, 7 + round % 2));
     assert_eq!(state.pin_history("p").count(), 100);
@@ -108,7 +108,7 @@ fn histories_and_scopes_are_bounded() {
 }
 
 #[test]
-fn a_token_expires_soon_in_its_last_quarter_or_week() {
+fn token_counts_as_expiring_soon_in_the_last_quarter_of_its_life_but_at_most_a_week() {
     const DAY: u64 = 24 * 3_600_000;
     for (lifetime, warning) in [(4, 1), (365, 7)] {
         let restriction = Restriction {

@@ -65,7 +65,7 @@ fn snapshot_8_keeps_causes_until_their_job_is_pruned() {
 }
 
 #[test]
-fn an_earlier_cluster_version_records_only_the_message() {
+fn failure_cause_is_not_recorded_before_the_cluster_version_that_supports_it() {
     let mut state = failed_at(ACCESS_CLUSTER_VERSION);
     assert_eq!(state.cause(&id(), None), None);
     let [(_, command)] = commands();

@@ -46,7 +46,7 @@ fn upgraded_state() -> State {
 }
 
 #[test]
-fn entries_and_snapshot_are_frozen() {
+fn key_log_entries_and_snapshot_match_their_golden_files() {
     let mut state = upgraded_state();
     for (name, mutation) in [
         ("38_set_node_key", node_key(0)),

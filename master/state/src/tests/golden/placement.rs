@@ -276,7 +276,7 @@ fn forget_a_version(state: &mut State, mut manifest: Manifest) -> PinContent {
 }
 
 #[test]
-fn a_version_from_an_earlier_release_never_becomes_expendable() {
+fn version_from_an_earlier_release_stays_protected_from_eviction_after_its_pin_drops_it() {
     let mut state = upgraded();
     let (manifest, adopt) = adoption(&state);
     apply(&mut state, blob_parts(&manifest.encode(), 0).remove(0));
@@ -337,7 +337,7 @@ fn the_limit_on_unfinished_jobs_refuses_no_repair_or_drain() {
 }
 
 #[test]
-fn pull_through_moves_no_name_and_an_earlier_releases_pin_keeps_main() {
+fn pull_through_does_not_repoint_an_existing_tag_or_a_main_pinned_by_an_earlier_release() {
     let mut state = upgraded();
     for (name, commit) in [("v1", "a"), ("v1", "b"), ("main", "b")] {
         let command = resolve(&state, name, commit);
@@ -349,7 +349,7 @@ fn pull_through_moves_no_name_and_an_earlier_releases_pin_keeps_main() {
 }
 
 #[test]
-fn new_name_with_differently_cased_id_reaches_nodes_with_an_old_releases_version() {
+fn new_tag_reaches_nodes_holding_an_old_releases_version_even_if_model_id_case_differs() {
     let earlier = upgraded();
     let (mut state, model_id) = (earlier.clone(), model().model_id.to_uppercase());
     let mut naming = naming(RefName::Named("v1".into()), stored(&state, "r1").manifest);

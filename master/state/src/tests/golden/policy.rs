@@ -168,7 +168,7 @@ fn tokens_and_pins_are_bounded() {
 }
 
 #[test]
-fn a_late_switch_does_not_undo_a_rollback() {
+fn pin_switch_proposed_before_a_rollback_is_refused_as_stale() {
     let mut state = pinned();
     let next = stored(&state, "r2");
     let switch = |model| PolicyChange::SwitchPin {

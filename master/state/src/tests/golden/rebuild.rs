@@ -13,7 +13,7 @@ pub fn commands() -> [(&'static str, Command); 1] {
 }
 
 #[test]
-fn attempt_floor_only_rises_and_is_gated_by_cluster_version() {
+fn minimum_attempt_number_only_rises_and_is_gated_by_cluster_version() {
     let (mut state, version) = (upgraded(), REBUILD_CLUSTER_VERSION);
     let raise = |floor| PlacementChange::RaiseAttempts { floor }.at(0);
     assert_eq!(apply(&mut state, raise(700)), Reply::Gated { required: version });
@@ -27,7 +27,7 @@ fn attempt_floor_only_rises_and_is_gated_by_cluster_version() {
 }
 
 #[test]
-fn identity_never_changes() {
+fn cluster_identity_is_set_once_and_ignores_later_attempts_to_set_it() {
     let set = |disk: &str| {
         log::Mutation::SetIdentity {
             disk_ids: vec![disk.into()],

@@ -14,7 +14,7 @@ fn confirmation(generation: u64) -> log::Entry {
 }
 
 #[test]
-fn entry_is_frozen() {
+fn confirm_pin_log_entry_matches_its_golden_file() {
     let (entry, name) = (confirmation(7), format!("{NUMBERED}/32_confirm_pin.hex"));
     check_file(&name, &entry.encode().unwrap());
     assert_eq!(log::Entry::decode(&read_file(&name)), Ok(entry));

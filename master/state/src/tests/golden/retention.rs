@@ -69,7 +69,7 @@ fn prune(generation: u64, unused_since_ms: u64) -> log::Entry {
 }
 
 #[test]
-fn entries_are_frozen() {
+fn retention_log_entries_match_their_golden_files() {
     let state = state();
     for (name, entry) in [
         ("33_prune_models", prune(2, 900)),
@@ -91,7 +91,7 @@ fn entries_are_frozen() {
 }
 
 #[test]
-fn pruned_model_matches_its_golden_file_and_a_later_request_refuses_the_prune() {
+fn prune_is_refused_if_the_model_was_requested_since_and_its_snapshot_matches_golden_file() {
     let (mut state, id) = (state(), JobId("listed".into()));
     let commit = |state: &mut State, entry: log::Entry| {
         let reply = state.apply_entry(400, entry).reply;
@@ -141,7 +141,7 @@ fn state_time(version: &crate::ModelVersion) -> u64 {
 }
 
 #[test]
-fn a_request_from_before_version_23_is_stored_when_the_version_rises() {
+fn upgrade_to_cluster_version_23_records_a_models_request_time_from_its_existing_job() {
     let mut state = state();
     let Mutation::CreateJob { request: mut job } = request(&state, "rollback").mutation else {
         unreachable!()
@@ -160,7 +160,7 @@ fn a_request_from_before_version_23_is_stored_when_the_version_rises() {
 }
 
 #[test]
-fn hub_revision_of_64_digits_keeps_its_name_when_it_becomes_a_commit() {
+fn hub_revision_of_64_digits_becomes_a_commit_at_cluster_version_23_and_stays_named_main() {
     let mut state = state();
     let (mut manifest, commit) = (
         state

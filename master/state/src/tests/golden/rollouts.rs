@@ -137,7 +137,7 @@ fn snapshot_9_keeps_rollouts_and_queued_updates() {
 }
 
 #[test]
-fn a_queued_update_follows_a_switch_or_a_skip_but_not_a_rollback() {
+fn queued_pin_update_starts_after_a_switch_or_skip_but_is_dropped_by_a_rollback() {
     let (queued, name) = (with_queue(), || "p".to_owned());
     let generation = generation(&queued);
     let switch = |revision| {
@@ -187,7 +187,7 @@ fn held_update_queues_and_is_replaced_by_later_ones_until_it_is_promoted() {
 }
 
 #[test]
-fn promotion_without_nodes_switches_only_to_an_update_that_has_had_no_job() {
+fn promoting_an_update_of_a_pin_without_nodes_activates_it_only_if_it_never_had_a_job() {
     for (was_tried, expected) in [(false, "r6"), (true, "r1")] {
         let mut state = with_queue();
         request(&mut state, "r6", true);

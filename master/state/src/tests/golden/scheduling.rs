@@ -18,7 +18,7 @@ fn failed(report: ReportId, code: &str, verified_bytes: u64, source_pause_ms: u6
 }
 
 #[test]
-fn entries_are_frozen() {
+fn scheduling_log_entries_match_their_golden_files() {
     let stop = |reason| Mutation::StopTask {
         report: report(),
         reason,
@@ -42,7 +42,7 @@ fn entries_are_frozen() {
 }
 
 #[test]
-fn job_record_is_frozen() {
+fn snapshot_of_a_job_with_a_paused_source_matches_its_golden_file() {
     let mut state = state();
     let (id, now_ms) = (JobId("paused".into()), state.time_ms());
     let mut commit = |mutation: &dyn Fn(&State) -> Mutation| {

@@ -153,7 +153,7 @@ fn pin_belongs_to_its_creators_team_until_it_is_transferred() {
 }
 
 #[test]
-fn only_the_team_with_the_closest_pattern_defines_a_model() {
+fn only_the_team_with_the_most_specific_scope_pattern_may_define_a_model() {
     for (tokens, id, only_uses) in [
         ("a/t=a/*+x/base", "a/m", false),
         ("a/t=a/*+x/base", "x/base", true),

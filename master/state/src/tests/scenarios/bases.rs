@@ -68,7 +68,7 @@ fn stage(w: &mut World, number: usize, i: usize) {
 }
 
 #[test]
-fn bases_are_each_nodes_latest_staged_versions_even_among_many() {
+fn delta_bases_are_each_nodes_most_recently_requested_staged_versions() {
     let mut w = World::new(2);
     stage(&mut w, 0, 1);
     // Sorted by name, step 9 would be last and step 40 would not be among the first 32, so only the request order gives

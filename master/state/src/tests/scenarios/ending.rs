@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn cancel() {
+fn canceling_a_job_records_its_progress_and_stops_transfers_that_no_other_job_needs() {
     let mut w = World::new(3);
     w.create(0, 0, 0, &[0, 1, 2]);
     w.create(1, 0, 1, &[1]);
@@ -67,7 +67,7 @@ fn cancel() {
 }
 
 #[test]
-fn deadline() {
+fn job_fails_and_its_download_stops_when_its_deadline_is_reached() {
     let mut w = World::new(2);
     let deadline = w.now + 5000;
     w.create_with(0, 0, 0, 0, &[0, 1], |c| c.deadline_ms = Some(deadline));
@@ -194,7 +194,7 @@ fn pruned_model_or_node_returns_with_a_higher_generation_or_incarnation() {
 }
 
 #[test]
-fn time_never_goes_back() {
+fn state_time_does_not_decrease_when_a_command_has_an_earlier_timestamp() {
     let mut w = World::new(1);
     w.now = START_MS + 1000;
     w.create(0, 0, 0, &[0]);

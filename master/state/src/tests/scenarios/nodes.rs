@@ -217,7 +217,7 @@ fn job_replicates_instead_of_downloading_when_the_only_holder_returns() {
 }
 
 #[test]
-fn copy_reported_without_a_task_counts_only_with_matching_seal_and_fence() {
+fn unrequested_copy_report_is_accepted_only_with_matching_root_digest_and_fencing_token() {
     let mut w = World::new(3);
     w.stage(0, 0, &[0]);
     w.create(1, 0, 0, &[0, 1]);

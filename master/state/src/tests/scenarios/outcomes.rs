@@ -215,7 +215,7 @@ fn seeds_stop_reading_a_source_once_all_its_jobs_have_ended() {
 }
 
 #[test]
-fn job_reports_what_the_download_found_out_about_extra_digests() {
+fn job_verification_flags_and_warnings_reflect_the_downloads_check_of_extra_digests() {
     // The third field says whether the copies count as verified, before and from cluster version 22.
     let cases = [
         ("", Some(ExtraDigests::Matched), [true; 2], None),
@@ -317,7 +317,7 @@ fn job_completes_with_the_new_path_of_a_moved_store() {
 }
 
 #[test]
-fn download_that_yields_goes_last_and_spends_no_attempt() {
+fn download_that_yields_is_queued_behind_other_jobs_and_does_not_count_as_a_failure() {
     let mut w = World::at_version(OUTCOMES_CLUSTER_VERSION);
     (0..2).for_each(|job| w.create(job, 0, 0, &[0]));
     for turn in 0..20 {
@@ -331,7 +331,7 @@ fn download_that_yields_goes_last_and_spends_no_attempt() {
 }
 
 #[test]
-fn new_job_with_a_failed_source_does_not_count_as_untried() {
+fn new_job_with_an_already_failed_source_gets_no_precedence_in_the_download_order() {
     let mut w = World::at_version(OUTCOMES_CLUSTER_VERSION);
     w.create(0, 0, 0, &[0]);
     w.acquire(0, 0, 0);

@@ -121,7 +121,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn higher_limit_never_fails_a_job_that_a_lower_one_completes(
+    fn raising_the_attempt_limit_never_fails_a_job_that_completes_with_a_lower_limit(
         mut downloads in failures(&[OUTAGE, OUTAGE, "no_progress", "checksum_mismatch"]),
         replications in failures(&["no_progress", "no_progress", "root_mismatch", "lost"]),
         is_advancing: bool,
@@ -135,7 +135,7 @@ proptest! {
 }
 
 #[test]
-fn failed_view_of_a_down_node_keeps_its_recorded_progress() {
+fn job_status_keeps_the_recorded_progress_of_a_target_that_failed_by_going_down() {
     let mut w = with_job(SCHEDULING_CLUSTER_VERSION, 3);
     w.acquire(0, 0, 0);
     w.replicate(0, &[1]);
@@ -149,7 +149,7 @@ fn failed_view_of_a_down_node_keeps_its_recorded_progress() {
 }
 
 #[test]
-fn stop_spends_no_attempt_and_leaves_no_error() {
+fn task_stopped_by_preemption_or_a_stalled_source_records_no_failure_or_error() {
     for version in [17, SCHEDULING_CLUSTER_VERSION] {
         let mut w = with_job(version, 1);
         for reason in [StopReason::Preempted, StopReason::SourceStalled] {
@@ -167,7 +167,7 @@ fn stop_spends_no_attempt_and_leaves_no_error() {
 }
 
 #[test]
-fn pause_applies_to_new_jobs_with_those_sources_while_a_paused_one_is_live() {
+fn source_pause_applies_to_new_jobs_with_the_same_source_until_the_paused_jobs_end() {
     let mut w = World::at_version(SCHEDULING_CLUSTER_VERSION);
     w.create(0, 0, 0, &[0]);
     w.acquire(0, 0, 0);

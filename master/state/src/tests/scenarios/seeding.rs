@@ -178,7 +178,7 @@ fn two_jobs_with_two_seeds_download_once() {
 }
 
 #[test]
-fn the_second_seed_takes_over() {
+fn second_jobs_seed_downloads_the_model_after_the_first_jobs_seed_fails() {
     let mut w = World::new(3);
     w.create(0, 0, 0, &[0, 1, 2]);
     w.create(1, 0, 1, &[0, 1, 2]);
@@ -304,7 +304,7 @@ fn different_content_under_a_live_or_sealed_name_is_a_conflict() {
 }
 
 #[test]
-fn seed_that_is_not_a_target_affects_the_job_only_until_the_seal() {
+fn failure_of_a_non_target_seed_fails_the_job_only_before_the_model_is_sealed() {
     let mut w = World::new(3);
     w.create(0, 0, 0, &[1, 2]);
     w.acquire(0, 0, 0);
@@ -339,7 +339,7 @@ fn seed_that_is_not_a_target_affects_the_job_only_until_the_seal() {
 }
 
 #[test]
-fn a_seed_may_finish_publishing_after_its_job() {
+fn non_target_seed_can_finish_staging_after_its_job_has_completed() {
     let mut w = World::new(2);
     w.create(0, 0, 0, &[1]);
     w.acquire(0, 0, 0);
@@ -358,7 +358,7 @@ fn a_seed_may_finish_publishing_after_its_job() {
 }
 
 #[test]
-fn a_second_download_that_fails_ends_a_replicating_job() {
+fn replicating_job_fails_if_the_only_copy_is_lost_and_the_new_download_fails() {
     let mut w = World::new(3);
     w.stage(0, 0, &[0]);
     w.create(1, 0, 1, &[2]);

@@ -178,7 +178,7 @@ impl Walk {
 }
 
 #[test]
-fn sole_keeper_of_a_version_pays_and_no_other_team_can_make_it_expendable() {
+fn only_team_keeping_a_version_is_charged_for_it_and_others_cannot_make_it_evictable() {
     for parties in [["a", "b"], ["b", "c"], [ADMIN, "b"]] {
         assert!(Walk::new().explore(parties, 5) > 1000);
     }
