@@ -75,6 +75,12 @@ fn key_log_entries_and_snapshot_match_their_golden_files() {
 fn node_is_locked_out_whether_its_key_is_recorded_before_or_after_the_revocation() {
     for mutations in [[node_key(0), revoke(0)], [revoke(0), node_key(0)]] {
         let mut state = upgraded_state();
+        let held = Mutation::ReportHeld {
+            report: state.report_id(&model(), &node()).unwrap(),
+            seal: seal(Algorithm::Blake3),
+            local_path: "/m".into(),
+        };
+        apply(&mut state, [held]);
         assert!(state.is_staged(&model(), &node()));
         apply(&mut state, mutations);
         assert!(state.is_down(&node()));
