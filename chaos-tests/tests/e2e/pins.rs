@@ -237,7 +237,11 @@ async fn pin_with_a_count_replaces_a_node_that_stays_down() -> Result<()> {
     fleet.0.cluster.clients[chosen[0]].terminate(JOB).await?;
     fleet.linked(&ALL, Some("v1")).await?;
     fleet.0.cluster.clients[chosen[0]].start()?;
-    fleet.linked(&chosen[..1], None).await
+    // If the node returns while its replacement's job is still running, the pin may keep either of the two.
+    eventually("only two nodes are linked again", async || {
+        Ok(ALL.into_iter().filter(|&node| fleet.link(node).exists()).count() == 2)
+    })
+    .await
 }
 
 #[tokio::test]
