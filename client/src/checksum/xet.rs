@@ -1,4 +1,4 @@
-//! The Xet hash of a file, as the hub's documentation specifies it in `docs/xet/chunking.md` and `hashing.md`.
+//! The Xet hash of a file, as the chapters on chunking and hashing of the Xet protocol specification define it.
 //!
 //! The file is cut into content-defined chunks. Their hashes are the leaves of a tree, whose shape depends on the hashes too.
 //! Hugging Face's own crates would add their network client and runtime to ours.
