@@ -175,7 +175,7 @@ test_revoked_key() {
     mooncakectl --endpoint "$endpoint" certs revoke "$(node 2)" || [ $? = 1 ]
     poll queue_pairs_are "$idle"
     had=$(sent 1)
-    poll says 2 'peer.*key in --tls-key-file was revoked'
+    poll says 2 'swarm.*--tls-key-file was revoked'
     at_most "$(sent 1)" "$had" "bytes that node 1 has sent"
     at_most "$(received 2 rdma)" $((size / 2)) "bytes over RDMA to node 2"
 }
