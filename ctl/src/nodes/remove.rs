@@ -8,6 +8,7 @@ use crate::{
     output::{self, Format, names, note},
 };
 use jiff::Timestamp;
+use mooncake_api_client::Error;
 use mooncake_proto::{
     api::{
         ChangeKey, DrainProgress, KeyChanged, KeyList, NodeEntry, NodeStatus, Problem, ProblemCode,
@@ -56,7 +57,7 @@ pub(super) async fn run(api: &Api, args: &RemoveArgs, format: Format) -> Result<
                     .lost_models
                     .clone();
             }
-            let mut status = removal.remove(false).await?;
+            let mut status = removal.remove().await?;
             status.only_copies.extend(lost);
             Ok::<_, Failure>(status)
         };
@@ -78,11 +79,15 @@ pub(super) async fn run(api: &Api, args: &RemoveArgs, format: Format) -> Result<
         true => output::print(format, &done, |_| "no node was removed".into()),
         false => print_each(format, &args.nodes, &done, removed),
     }
-    match refused.is_empty() {
-        // Checking the last revocation suffices, because a node that has confirmed it has the earlier ones too.
-        true => last_revocation.as_ref().map_or(Ok(()), certs::check_enforced),
-        false => Err(Failure::Usage(format!("not removed: {}", names(refused)))),
+    // Checking the last revocation suffices, because a node that has confirmed it has the earlier ones too.
+    let enforced = last_revocation.as_ref().map_or(Ok(()), certs::check_enforced);
+    if refused.is_empty() {
+        return enforced;
     }
+    if let Err(error) = enforced {
+        error.print();
+    }
+    Err(Failure::Usage(format!("not removed: {}", names(refused))))
 }
 
 fn is_down_for(node: &NodeEntry, time: Duration, now: Timestamp) -> bool {
@@ -102,20 +107,14 @@ struct Removal<'a> {
 }
 
 impl Removal<'_> {
-    /// Revokes every key that only this node has used, because its disk may hold earlier keys too. The node's copies
-    /// then count as lost, so last copies are checked first. Returns the outcome for the last key, with all lost
+    /// Revokes every key that only this node has used, because its disk may hold earlier keys too. The latest key goes
+    /// first, so a refusal because of a last copy changes nothing. Returns the outcome for the last key, with all lost
     /// models.
     async fn revoke(&self, keys: &KeyList) -> Result<KeyChanged, Failure> {
         let node = self.node;
-        let refuse = |cause: String, remedy: &str| {
-            let detail = format!("node {node} {cause}, so its key was not revoked either. {remedy}");
-            Failure::Refused(Box::new(Problem::new(ProblemCode::NodeInUse, detail)))
-        };
-        let request = |key: &Option<String>, dry_run| ChangeKey {
+        let request = |key: &Option<String>| ChangeKey {
             key: key.clone(),
             node: Some(node.to_string()),
-            force: dry_run,
-            dry_run,
             ..ChangeKey::default()
         };
         let connected = keys.processes.iter().filter(|it| it.process == node.as_str());
@@ -134,28 +133,36 @@ impl Removal<'_> {
         }
         let mut previews = Vec::new();
         for key in &own {
-            previews.push(self.api.revoke_key(&request(key, true)).await?);
+            let preview = ChangeKey {
+                force: true,
+                dry_run: true,
+                ..request(key)
+            };
+            previews.push(self.api.revoke_key(&preview).await?);
         }
         // If a stopped node's latest key is shared, that key is not in `own`, so no preview names the node.
         let has_other_key = self.status.is_some() && !previews.iter().any(|it| it.nodes.contains(node));
         if has_other_key || previews.iter().any(|it| it.shared) {
-            let remedy = "Remove it without --revoke, give the other nodes a new key, and then revoke the old one with \
-                          `mooncakectl certs revoke --force`";
-            return Err(refuse("has a key that nodes share".into(), remedy));
-        }
-        let lost = Vec::from_iter(previews.iter().flat_map(|it| &it.lost_models));
-        if !self.force && !lost.is_empty() {
-            let remedy =
-                "Drain it first or pass --force. `mooncakectl certs revoke` locks it out without removing it";
-            return Err(refuse(format!("has the only copy of {}", names(lost)), remedy));
-        }
-        // For a stopped node, a dry run of the removal also makes the masters check the other copies of its models.
-        if !self.force && self.status == Some(NodeStatus::Down) {
-            self.remove(true).await?;
+            let detail = format!(
+                "node {node} has a key that nodes share, so its key was not revoked either. Remove it without --revoke, give \
+                 the other nodes a new key, and then revoke the old one with `mooncakectl certs revoke --force`"
+            );
+            return Err(Failure::Refused(Box::new(Problem::new(
+                ProblemCode::NodeInUse,
+                detail,
+            ))));
         }
         let mut outcome = KeyChanged::default();
         for key in &own {
-            let mut revoked = self.api.revoke_key(&request(key, false)).await?;
+            let request = ChangeKey {
+                keep_last_copies: !self.force,
+                ..request(key)
+            };
+            let mut revoked = self.until_checked(async || self.api.revoke_key(&request).await).await.inspect_err(|error| {
+                if error.is(ProblemCode::NodeInUse) {
+                    note(format!("the key of {node} was not revoked. `mooncakectl certs revoke` does that without removing the node"));
+                }
+            })?;
             certs::describe(&revoked).lines().for_each(note);
             revoked.lost_models.append(&mut outcome.lost_models);
             outcome = revoked;
@@ -163,24 +170,33 @@ impl Removal<'_> {
         Ok(outcome)
     }
 
-    async fn remove(&self, dry_run: bool) -> Result<DrainProgress, Failure> {
-        let (node, mut noted) = (self.node, false);
+    async fn remove(&self) -> Result<DrainProgress, Failure> {
+        match self
+            .until_checked(async || self.api.remove_node(self.node, self.force, false).await)
+            .await
+        {
+            // An attempt whose response was lost has already removed the node.
+            Err(e) if self.status.is_some() && e.is(ProblemCode::NodeNotFound) => Ok(DrainProgress {
+                node_id: self.node.clone(),
+                draining: false,
+                jobs: Vec::new(),
+                only_copies: Vec::new(),
+                blocked: None,
+            }),
+            other => other,
+        }
+    }
+
+    /// Repeats a request for as long as other nodes are checking the copies that replace this node's.
+    async fn until_checked<T>(&self, request: impl AsyncFn() -> Result<T, Error>) -> Result<T, Failure> {
+        let mut noted = false;
         loop {
-            match self.api.remove_node(node, self.force, dry_run).await {
-                // An attempt whose response was lost has already removed the node.
-                Err(e) if self.status.is_some() && e.is(ProblemCode::NodeNotFound) => {
-                    return Ok(DrainProgress {
-                        node_id: node.clone(),
-                        draining: false,
-                        jobs: Vec::new(),
-                        only_copies: Vec::new(),
-                        blocked: None,
-                    });
-                }
+            match request().await {
                 Err(error) if error.has_fault(STILL_CHECKING) && Instant::now() < self.deadline => {
                     if !std::mem::replace(&mut noted, true) {
                         note(format!(
-                            "waiting for other nodes to check the models that {node} had"
+                            "waiting for other nodes to check the models that {} had",
+                            self.node
                         ));
                     }
                     tokio::time::sleep(POLL_INTERVAL).await;

@@ -8,6 +8,7 @@ use super::{
     forward::Kind,
     json::JsonBody,
     json_at,
+    nodes::check_last_copies,
     routes::{Context, Routes},
 };
 use crate::{
@@ -15,6 +16,7 @@ use crate::{
     keys::{self, Process},
 };
 use axum::{extract::State, response::Response};
+use futures_util::future::try_join_all;
 use mooncake_proto::{
     api::{ChangeKey, KeyChanged, KeyDetails, KeyList, ProblemCode, ProcessKey, Role},
     digest::Digest,
@@ -82,7 +84,16 @@ async fn revoke_key(
     JsonBody(request, _): JsonBody<ChangeKey>,
 ) -> Result<Response, ApiError> {
     let target = find(&ctx, &request, Intent::Revoke).await?;
-    target.check_revocation(&ctx.consensus.state(), &keys::masters(&ctx), request.force)?;
+    let state = ctx.consensus.state();
+    target.check_revocation(&state, &keys::masters(&ctx), request.force)?;
+    if request.keep_last_copies {
+        try_join_all(
+            state
+                .nodes_with_key(target.key)
+                .map(|node| check_last_copies(&ctx, node)),
+        )
+        .await?;
+    }
     let mutation = Mutation::RevokeKey {
         key: target.key,
         owner: target.owner.clone(),

@@ -155,24 +155,7 @@ async fn remove_node(
         return Err(ApiError::refused(reply));
     }
     if !force {
-        let departure = check(&ctx, &node).await?;
-        if let Some((model, why)) = departure.blocked.first_key_value() {
-            let detail = format!(
-                "node {node} has the only copy of {model} that is known to be intact: {why}. Start and drain the node, or force the removal"
-            );
-            return Err(ApiError::new(ProblemCode::NodeInUse, detail));
-        }
-        if let Some(model) = departure.checking.iter().chain(&departure.moving).next() {
-            let detail =
-                format!("another node is still checking its copy of {model}. Repeat the request later");
-            let mut faults = Faults::default();
-            faults.push(
-                "",
-                STILL_CHECKING,
-                format!("{} models are being checked", departure.checking.len()),
-            );
-            return Err(ApiError::new(ProblemCode::NodeInUse, detail).with_errors(faults.into_vec()));
-        }
+        check_last_copies(&ctx, &node).await?;
     }
     if !dry_run {
         commit(&ctx, removal).await?;
@@ -187,6 +170,28 @@ async fn remove_node(
         blocked: None,
     };
     Ok(json_at(ctx.consensus.state().applied_index, &status))
+}
+
+/// Fails unless another node has an intact copy of each protected model on this node.
+pub(super) async fn check_last_copies(ctx: &MasterContext, node: &NodeId) -> Result<(), ApiError> {
+    let departure = check(ctx, node).await?;
+    if let Some((model, why)) = departure.blocked.first_key_value() {
+        let detail = format!(
+            "node {node} has the only copy of {model} that is known to be intact: {why}. Start and drain the node, or force the removal"
+        );
+        return Err(ApiError::new(ProblemCode::NodeInUse, detail));
+    }
+    if let Some(model) = departure.checking.iter().chain(&departure.moving).next() {
+        let detail = format!("another node is still checking its copy of {model}. Repeat the request later");
+        let mut faults = Faults::default();
+        faults.push(
+            "",
+            STILL_CHECKING,
+            format!("{} models are being checked", departure.checking.len()),
+        );
+        return Err(ApiError::new(ProblemCode::NodeInUse, detail).with_errors(faults.into_vec()));
+    }
+    Ok(())
 }
 
 async fn set_draining(ctx: &MasterContext, node: &NodeId, draining: bool) -> Result<(), ApiError> {

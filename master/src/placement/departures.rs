@@ -127,8 +127,7 @@ impl<'a> Round<'a> {
                         }
                     }
                     Cover::Missing(error) => Progress::Blocked(error.unwrap_or_else(|| {
-                        "the node is not up, and no node in service that accepts connections has a copy"
-                            .into()
+                        "no other node in service that accepts connections has a copy".into()
                     })),
                 };
                 match progress {

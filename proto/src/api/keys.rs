@@ -63,6 +63,8 @@ pub struct ChangeKey {
     pub master: Option<u64>,
     /// Also revoke a shared key, or one that the masters have never seen.
     pub force: bool,
+    /// Refuse a revocation, as a node's removal is refused, unless other nodes have intact copies of the models of the key's nodes.
+    pub keep_last_copies: bool,
     /// Report the outcome, and change nothing.
     pub dry_run: bool,
 }

@@ -203,8 +203,9 @@ async fn returning_node_gets_the_revocation_list_first_and_keeps_it_across_a_res
     fleet.cluster.masters[0].freeze()?;
     fleet.spawn(1, "")?;
     let thaw = async {
-        fleet.cluster.clients[1].wait_log("node starts", JOB).await?;
-        tokio::time::sleep(Duration::from_millis(500)).await;
+        fleet.cluster.clients[1]
+            .wait_log("no session with this master", JOB)
+            .await?;
         fleet.cluster.masters[0].thaw()
     };
     tokio::try_join!(assert_locked_out(&fleet, &pki), thaw)?;
@@ -384,5 +385,21 @@ async fn revoking_by_node_id_or_reissued_certificate_is_refused_if_the_key_is_am
 
     fleet.ok("nodes remove --revoke n0").await?;
     assert_eq!(fleet.json("certs").await?["revoked"].as_array().unwrap().len(), 2);
+    Ok(())
+}
+
+#[tokio::test]
+async fn removal_revokes_nothing_if_the_only_other_copy_is_damaged() -> Result<()> {
+    let (mut fleet, _) = secured(1, 2).await?;
+    for node in 0..2 {
+        fleet.join(node, "").await?;
+    }
+    let version = fleet.stage("m@r1", &[0, 1]).await?;
+    version.remove_source()?;
+    fleet.rot(1, &version).await?;
+    fleet
+        .fails("nodes remove --revoke n0", 2, "has the only copy")
+        .await?;
+    assert!(fleet.ok("certs").await?.contains("no key is revoked"));
     Ok(())
 }
