@@ -8,7 +8,10 @@ use crate::{
         table::{cell, render, table},
     },
 };
-use mooncake_proto::api::{KeyDetails, KeyList, ProcessKey, SHORT_FINGERPRINT_DIGITS};
+use mooncake_proto::{
+    api::{KeyDetails, KeyList, ProcessKey, SHORT_FINGERPRINT_DIGITS},
+    text::escape,
+};
 
 /// How many other keys are shown without `-o wide`. Under an autoscaler there are thousands.
 const SHOWN_OTHER_KEYS: usize = 10;
@@ -21,8 +24,8 @@ pub(super) async fn run(api: &Api, format: Format) -> Result<(), Failure> {
 /// A fingerprint as tables and messages show it. Commands accept this form.
 pub(super) fn fingerprint(key: &str) -> String {
     match output::is_wide() {
-        true => format!("{}", key.escape_debug()),
-        false => format!("{:.SHORT_FINGERPRINT_DIGITS$}", key.escape_debug().to_string()),
+        true => escape(key).into(),
+        false => format!("{:.SHORT_FINGERPRINT_DIGITS$}", escape(key)),
     }
 }
 

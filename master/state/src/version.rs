@@ -14,7 +14,7 @@ pub(crate) const SAFE_DEFAULTS_CLUSTER_VERSION: u32 = 22;
 /// The cluster version from which every master serves HTTP/2, a restored pin waits for a confirmation, only listed
 /// placeholders count as no checksum, nodes decide about pruned copies, jobs record their traffic, listings are remembered, a
 /// hub's commits may have 64 digits, and keys can be revoked.
-pub(crate) const GUARDS_CLUSTER_VERSION: u32 = 23;
+pub const GUARDS_CLUSTER_VERSION: u32 = 23;
 /// The newest cluster version that this build can run under.
 pub const SUPPORTED_CLUSTER_VERSION: u32 = GUARDS_CLUSTER_VERSION;
 

@@ -113,23 +113,14 @@ impl Target {
     /// The models that the key's nodes had `before`, and that no node in service has `after`.
     pub fn lost_models(&self, before: &State, after: &State) -> Vec<ModelRef> {
         let nodes = after.nodes_with_key(self.key);
-        let held = nodes.flat_map(|node| {
-            before
-                .models_on(node)
-                .filter(move |model| before.is_staged(model, node))
+        let lost = nodes.flat_map(|node| {
+            before.models_on(node).filter(move |model| {
+                before.is_staged(model, node)
+                    && !before.is_expendable(model)
+                    && after.other_copies(model, node).next().is_none()
+            })
         });
-        let survives = |model: &ModelRef| {
-            let mut holders = after
-                .model_version(model)
-                .into_iter()
-                .flat_map(|it| it.placements.keys());
-            holders.any(|node| after.is_staged(model, node) && after.is_in_service(node))
-        };
-        let held = BTreeSet::from_iter(held).into_iter();
-        Vec::from_iter(
-            held.filter(|model| !survives(model) && !before.is_expendable(model))
-                .cloned(),
-        )
+        Vec::from_iter(BTreeSet::from_iter(lost).into_iter().cloned())
     }
 }
 
