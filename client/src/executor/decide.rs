@@ -271,7 +271,7 @@ mod tests {
         /// In any sequence of assignments, the task's fencing token never falls, and a repeated assignment does not
         /// restart its task.
         #[test]
-        fn fencing_tokens_never_fall(heads in prop::collection::vec((0u64..2, 0u64..4, 0u64..3, any_ask()), 1..40)) {
+        fn accepted_fencing_token_never_decreases_in_any_sequence_of_assignments(heads in prop::collection::vec((0u64..2, 0u64..4, 0u64..3, any_ask()), 1..40)) {
             let mut current: Option<Current> = None;
             let mut accepted = Fence::default();
             for (epoch, attempt, generation, ask) in heads {

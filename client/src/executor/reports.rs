@@ -663,7 +663,7 @@ mod tests {
     }
 
     #[test]
-    fn later_attempt_supersedes_outcome_and_ignores_late_one() {
+    fn outcome_of_an_earlier_attempt_is_ignored_once_a_later_attempt_has_started() {
         let reports = Reports::default();
         let m = model("a");
         reports.start(&m, 1, fence(1), TaskKind::Acquire, Arc::default());

@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn partly_staged_commit_lists_all_files_unless_pull_is_off_or_a_user_chose_the_format() {
+    fn listing_includes_unstaged_files_depending_on_the_staged_format_and_pull_through() {
         for (format, is_pulled, may_pull, lists_all) in [
             ("safetensors", true, true, true),
             ("safetensors", true, false, false),

@@ -134,7 +134,8 @@ fn may_mean(catalog: &NodeCatalog, repo: &str, revision: &str, model: &ModelRef)
         return false;
     }
     if is_commit(revision) {
-        // The ids of other versions are derived from their seals, and have 40 digits.
+        // A version without a hub commit gets a 40-digit id that is derived from its seal, so any revision of that
+        // length may turn out to name it.
         let may_be_derived = hub_commit(model).is_none() && revision.len() == SHA1_ID_DIGITS;
         return may_be_derived || model.revision.starts_with(revision);
     }

@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_name_the_flag_and_hide_the_query() {
+    fn denied_source_error_names_the_allow_source_flag_and_hides_the_url_query() {
         let list = AllowList::parse(&["/srv/models"]).unwrap();
         let location = Location::parse("https://h/m/x.bin?X-Signature=s3cret#frag").unwrap();
         assert!(!list.deny("x.bin", &location).message.contains("/srv/models"));

@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn exceeding_the_limit_counts_as_overload_only_after_throttling() {
+    async fn connections_above_the_limit_count_as_overload_only_after_the_source_throttles() {
         let connections = Connections::new(&ConnectionSlots::new(INITIAL, 1));
         let (_first, second) = (connections.take().await, connections.take().await);
         connections.controller.lock().retreat(1);
@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn limit_grows_to_the_maximum_while_throughput_rises() {
+    fn connection_limit_grows_to_the_maximum_while_throughput_rises() {
         for max in [1, 20, 128] {
             let limits = simulate(&mut Controller::new(max, Instant::now()), 1000, 20);
             assert!(limits[200..].iter().all(|&limit| limit == max), "{max}");

@@ -32,8 +32,8 @@ use tokio_util::{either::Either, task::TaskTracker};
 /// A failure of this node's disk.
 pub(super) fn disk_failure(code: &str, error: &dyn std::error::Error) -> TaskFailure {
     let failure = TaskFailure::permanent(code, error.to_string());
-    // Both are retryable. A new attempt reopens staging that another task closed, and finds and verifies a block that
-    // another task wrote in the meantime.
+    // These two codes are retryable. After `staging_closed`, a new attempt reopens the staging that another task
+    // closed. After `block_conflict`, it finds and verifies the block that another task wrote in the meantime.
     TaskFailure {
         retryable: matches!(code, "staging_closed" | "block_conflict"),
         ..failure

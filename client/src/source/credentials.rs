@@ -561,7 +561,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_prefix_applies() {
+    fn source_uses_the_credentials_with_the_longest_matching_prefix() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("HF_TOKEN"), "t\n").unwrap();
         let parse = |prefixes: &[&str]| {

@@ -23,7 +23,8 @@ pub(crate) const SOURCE_CALLS_PER_TASK: usize = 4;
 /// Maximum concurrent operations on staging (hashing, syncing, forgetting). Separate from [`SOURCE_CALLS`], so that a
 /// hung source does not block work on data that has already arrived.
 pub(crate) const DISK_STEPS: usize = 8;
-/// Concurrent writes of a local source's blocks for each stream. Every file may have at least this many.
+/// Concurrent block writes for a local source. The node's scale multiplies this number, and the files divide the result
+/// among them, but each file may have at least this many writes.
 pub(crate) const WRITES: usize = 8;
 /// Concurrent HTTP requests reserved for each download, so that a slow source cannot starve the others.
 pub(super) const OWN_CONNECTIONS: usize = 1;

@@ -48,7 +48,8 @@ pub(super) async fn load(context: &Arc<Context>, copy: &Arc<LocalCopy>) -> Resul
                     None
                 }
             };
-            // A download against a seal adds blocks without recording them, which would break the invariant.
+            // A download with an expected seal writes blocks without recording their source version. Clear the records
+            // in that case, because they would no longer describe all of a file's blocks.
             match records.filter(|_| !shared.sealed) {
                 Some(records) => *shared.provenance.lock() = records,
                 None => save(&copy, &Records::new())?,

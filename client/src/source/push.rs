@@ -164,7 +164,8 @@ pub(super) fn receive(
 }
 
 impl Inboxes {
-    /// Waits until the inbox with this key is open. The push counts as alive until the second value is dropped.
+    /// Waits until the inbox with this key is open, and returns it with a guard. The upload counts as active until the
+    /// guard is dropped.
     pub(crate) async fn visit(&self, secret: &[u8], key: Digest) -> (Arc<Inbox>, impl Send + use<>) {
         let mut inboxes = self.0.subscribe();
         loop {

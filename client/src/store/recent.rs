@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn keeps_the_newest_blocks_only_while_there_is_a_reader() {
+    fn cache_keeps_the_newest_blocks_of_a_model_only_while_the_model_has_a_reader() {
         let (cache, window) = cache();
         let _other_model = cache.add_reader(2, Reader::Peer);
         insert(&cache, 0);
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn expired_blocks_return_their_memory_to_the_window() {
+    fn expired_cached_blocks_release_their_memory_budget() {
         let (cache, window) = cache();
         let _reader = cache.add_reader(1, Reader::Peer);
         insert(&cache, 0);

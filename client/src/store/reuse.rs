@@ -199,7 +199,7 @@ fn steps(bytes: Range<u64>) -> impl Iterator<Item = Range<u64>> {
 
 #[derive(Clone, Copy, PartialEq)]
 enum Cloned {
-    /// The origin is unchanged, and was verified recently.
+    /// The donor file is unchanged and was verified recently, so the clone needs no reread.
     Trusted,
     Unverified,
     /// The filesystem cannot clone.

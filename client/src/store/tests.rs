@@ -547,7 +547,7 @@ fn locked_journal_does_not_delay_other_copies() {
 }
 
 #[test]
-fn rehash_reports_progress_and_ends_once_with_any_number_of_threads() {
+fn interrupted_rehash_keeps_its_progress_and_is_finished_by_concurrent_threads() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let first = store.begin(new(&usual())).unwrap();

@@ -97,7 +97,7 @@ mod tests {
     use std::{fs, os::unix::fs::FileExt};
 
     #[test]
-    fn only_writes_by_others_are_noticed() {
+    fn write_watch_detects_outside_writes_and_ignores_the_nodes_own() {
         for is_disturbed in [false, true] {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("file");

@@ -122,7 +122,8 @@ impl Object {
             client: trusting.unwrap_or_else(|| fetcher.client.clone()),
             timeout: fetcher.head_timeout,
         };
-        // The caller retries, so that throttling reduces the number of connections.
+        // Disable the library's retries. The caller retries instead, so that it sees throttling and can reduce the
+        // number of connections.
         let retry = RetryConfig {
             max_retries: 0,
             ..RetryConfig::default()

@@ -189,7 +189,8 @@ fn check_page(body: &[u8]) -> Result<(), Failure> {
     struct Page {
         is_truncated: Option<String>,
         next_continuation_token: Option<String>,
-        /// Only Azure has this, and its last page is the one without a marker.
+        /// Present only in Azure listings. Azure marks its last page by omitting the continuation marker, so any page
+        /// with this element is accepted.
         blobs: Option<IgnoredAny>,
     }
     let page: Page = quick_xml::de::from_reader(body).unwrap_or_default();

@@ -30,7 +30,7 @@ pub(super) struct Body {
     meanwhile_bytes: u64,
     started: Instant,
     lag: Lag,
-    /// Reading fails if the response lags, because the caller can request the rest again.
+    /// Whether to abandon the response if it lags. Set only if the caller can request the remaining bytes again.
     pub(super) is_replaceable: bool,
     context: Arc<Context>,
 }

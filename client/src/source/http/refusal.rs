@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_urls_accounts_and_control_characters_are_omitted() {
+    fn quoted_server_error_omits_credentials_urls_accounts_and_control_characters() {
         for secret in [
             "open sesame",
             "letmein",

@@ -117,7 +117,7 @@ mod tests {
     use std::assert_matches;
 
     #[test]
-    fn xet_hash_counts_only_for_a_file_without_a_sha256() {
+    fn xet_hash_is_used_as_the_checksum_only_if_the_file_has_no_lfs_sha256() {
         let (short, long) = ("a".repeat(40), "b".repeat(64));
         for (mut fields, expected, is_new) in [
             (json!({"oid": short}), format!("git-blob-sha1:{short}"), false),

@@ -167,7 +167,8 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Document, SourceFailure> {
         serde_json::from_slice(bytes).map_err(|e| invalid(&format!("{:?}", cut(&e.to_string()))))?;
     match (json.layers, json.manifests) {
         (Some(layers), None) => {
-            // ORAS users give plain files an empty configuration of this type, which names no layer.
+            // The configuration's media type does not prove that this is an image, because ORAS users give plain files
+            // an empty configuration of that type. A real one is large enough to list every layer's digest.
             let is_image = json.config.is_some_and(|config| {
                 IMAGE_CONFIGS.contains(&config.kind()) && config.size >= DIGEST_BYTES * layers.len() as u64
             });

@@ -335,7 +335,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bearer_is_preferred_and_its_values_may_hold_commas() {
+    fn challenge_parser_prefers_bearer_to_basic_and_accepts_commas_in_quoted_values() {
         let of = |values: &[&str]| {
             let headers = values
                 .iter()

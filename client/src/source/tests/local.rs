@@ -695,7 +695,7 @@ async fn stalled_local_disk_does_not_fail_the_download_as_a_source_timeout() {
 
 /// A write hangs for longer than the drain timeout of a canceled download.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn write_that_finishes_after_the_drain_timeout_does_not_count() {
+async fn block_written_after_a_canceled_download_stopped_waiting_is_not_marked_as_held() {
     let (_dir, root) = directory();
     let data = noise(4 * BLOCK, 1);
     let path = source(&root, "f", &data);

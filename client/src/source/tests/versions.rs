@@ -70,7 +70,7 @@ async fn only_the_same_version_of_the_same_object_is_resumed() {
 }
 
 #[tokio::test]
-async fn a_local_file_is_resumed_only_with_a_matching_record() {
+async fn local_file_without_a_checksum_is_resumed_only_if_its_recorded_version_matches() {
     for case in ["unchanged", "replaced", "no record", "damaged record"] {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().to_str().unwrap();

@@ -72,7 +72,7 @@ async fn queued_requests_also_yield_to_a_higher_ranked_transfer() {
 }
 
 #[tokio::test]
-async fn yielding_keeps_a_range_that_the_source_has_already_sent() {
+async fn download_that_yields_to_a_higher_rank_does_not_refetch_a_range_already_sent() {
     let data = noise(2 * BLOCK, 1);
     let node = Node::with_file(&data);
     let higher = urgent_flow(&node);

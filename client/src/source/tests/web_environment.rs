@@ -117,7 +117,7 @@ async fn refused_proxy_tunnel_error_suggests_a_remedy() {
 }
 
 #[tokio::test]
-async fn refusal_names_the_proxy() {
+async fn error_for_a_403_received_through_a_proxy_names_the_proxy() {
     let proxy = Server::start(|_| server::Reply::sized("403 Forbidden", b"")).await;
     let environment = [
         ("HTTP_PROXY", &*proxy.url("")),

@@ -314,7 +314,7 @@ async fn range_on_a_far_slower_connection_is_requested_again() {
 }
 
 #[tokio::test]
-async fn wrong_range_after_a_right_one_is_retried() {
+async fn request_is_retried_if_a_server_that_honored_a_range_later_sends_the_wrong_one() {
     let data = noise(4 * BLOCK, 1);
     let head = first_range(data.len());
     let server = faulty(&data, move |n, _| {

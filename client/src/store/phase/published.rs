@@ -199,7 +199,7 @@ impl RecordState {
         self.failed_at.is_some()
     }
 
-    /// Returns whether this is the first failure in a row.
+    /// Notes that the record could not be written. Returns whether this is the first failure in a row.
     pub(crate) fn mark_failed(&mut self, now: Instant) -> bool {
         self.failed_at.replace(now).is_none()
     }

@@ -99,7 +99,8 @@ impl Rescan {
         self.read_bytes
     }
 
-    /// The journaled bytes that are not held yet. Damaged ones are included, so that reported progress falls only once.
+    /// The journaled bytes that the rescan has not found intact. Damaged blocks count until the rescan ends, so that
+    /// the reported progress drops once, at the end, instead of at each damaged block.
     pub(crate) fn unconfirmed_bytes(&self) -> u64 {
         self.total_bytes - self.intact_bytes
     }

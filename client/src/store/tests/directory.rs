@@ -121,7 +121,7 @@ fn space_is_checked_before_the_transfer() {
 }
 
 #[test]
-fn errors_have_a_cause_a_path_and_a_code() {
+fn io_errors_name_the_path_and_map_to_a_code_by_errno() {
     use rustix::io::Errno;
     for (errno, code, retry) in [
         (Errno::NOSPC, "disk_full", false),
@@ -302,7 +302,7 @@ fn damaged_record_does_not_affect_other_models() {
 }
 
 #[test]
-fn unwanted_staging_expires() {
+fn old_staging_directory_is_removed_unless_its_model_is_still_wanted() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let (a, b, c) = (

@@ -214,7 +214,8 @@ impl World {
         let offset = self.random.random_range(0..FILES[index].1.max(1));
         match (self.harm(place, index, harm, offset) && harm == Harm::Rot, place) {
             (true, Place::Final) => _ = self.hidden.insert(index),
-            // A first copy is reread only if it is resumed.
+            // The store finds silent corruption in an unpublished copy only when it resumes that copy, so cancel the
+            // task to force a resume.
             (true, Place::Staging) if self.published().is_none() => self.cancel(),
             _ => {}
         }
@@ -346,12 +347,12 @@ fn first_violation() -> Option<String> {
 }
 
 #[test]
-fn random_histories_never_serve_a_wrong_byte() {
+fn store_never_serves_a_wrong_byte_under_random_operations_and_file_damage() {
     assert_eq!(first_violation(), None);
 }
 
 #[test]
-fn injected_bugs_are_detected() {
+fn random_operations_detect_bugs_injected_into_the_store() {
     for (bug, promise) in [
         ("version::reuse_descriptors", ""),
         ("damage::forget", "a staged copy has the true bytes"),
