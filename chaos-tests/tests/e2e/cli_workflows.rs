@@ -72,7 +72,7 @@ async fn prune_deletes_only_unlisted_pins_without_an_owner() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_dry_run_counts_its_own_pins_against_the_limit() -> Result<()> {
+async fn dry_run_of_a_pin_file_fails_if_its_pins_would_exceed_the_clusters_pin_limit() -> Result<()> {
     let fleet = Fleet::start(&[""]).await?;
     let version = fleet.version("m@r1")?;
     fleet
@@ -94,7 +94,7 @@ async fn a_dry_run_counts_its_own_pins_against_the_limit() -> Result<()> {
 }
 
 #[tokio::test]
-async fn jobs_are_found_by_prefix_and_dry_runs_see_conflicts() -> Result<()> {
+async fn job_id_prefix_finds_its_job_and_dry_run_reports_conflicting_ids_and_revisions() -> Result<()> {
     let fleet = Fleet::start(&["--label=pool=a", ""]).await?;
     let (version, other) = (fleet.version("m@r1")?, fleet.version("m@r2")?);
     let uuids = [
@@ -168,7 +168,7 @@ async fn jobs_are_found_by_prefix_and_dry_runs_see_conflicts() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_stalled_pin_is_explained() -> Result<()> {
+async fn status_commands_name_the_unreachable_peer_that_stalls_a_pin() -> Result<()> {
     let closed = loopback();
     let fleet = Fleet::start(&[&format!("--advertise-address={closed}"), NO_ACCESS]).await?;
     let version = fleet.stage("m@r1", &[0]).await?;
@@ -191,7 +191,7 @@ async fn a_stalled_pin_is_explained() -> Result<()> {
 }
 
 #[tokio::test]
-async fn stalled_seed_is_named_on_other_nodes_and_after_the_deadline() -> Result<()> {
+async fn stalled_source_is_reported_by_wait_on_a_peer_and_by_pin_get_after_the_deadline() -> Result<()> {
     let fleet = Fleet::start(&["", ""]).await?;
     fleet.source.hold_at(0);
     let version = fleet.over_http(&fleet.version("m@r1")?);

@@ -120,7 +120,7 @@ async fn pin_update_and_seed_selection_find_the_delta_base() -> Result<()> {
             fleet.weights("step200@r1", &weights, 1)?
         ))
         .await?;
-    // The seed's download counts as fetched too.
+    // The fetched bytes include the seed's full download from the source, so the deltas may add only 5%.
     assert!(fetched().await? - before < (BYTES + BYTES / 20) as u64);
 
     let next = fleet.weights("step200@r2", &weights.step(0.01, 1), 1)?;

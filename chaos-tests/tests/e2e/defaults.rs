@@ -70,7 +70,7 @@ fn port_of(url: &str) -> &str {
 }
 
 #[tokio::test]
-async fn without_tokens_other_machines_get_only_probes() -> Result<()> {
+async fn without_tokens_remote_callers_reach_only_monitoring_routes() -> Result<()> {
     let mut bed = Testbed::prepare(TestbedOptions {
         clients: 1,
         balancer: None,

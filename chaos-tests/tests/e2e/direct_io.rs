@@ -84,7 +84,7 @@ async fn direct_io_stages_correct_copies_on_every_file_system() -> Result<()> {
 }
 
 #[tokio::test]
-async fn download_checksum_and_relays_use_neither_page_cache_nor_disk_reads() -> Result<()> {
+async fn seed_and_peers_stage_a_model_without_filling_the_page_cache_or_rereading_the_disk() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mount = Mount::new(dir.path(), "xfs")?;
     let options = ClusterOptions {

@@ -19,7 +19,7 @@ async fn a_model_that_arrives_during_a_drain_is_replicated_without_polling() -> 
 }
 
 #[tokio::test]
-async fn a_new_leader_finishes_a_drain_without_polling() -> Result<()> {
+async fn new_leader_finishes_a_drain_after_the_drain_command_has_exited() -> Result<()> {
     let mut fleet = Fleet::launch(3, "", &[""]).await?;
     let model = fleet.stage("m@r1", &[0]).await?;
     model.remove_source()?;
@@ -49,7 +49,7 @@ async fn a_drain_repairs_the_lost_and_rotten_copies_that_it_relies_on() -> Resul
 }
 
 #[tokio::test]
-async fn draining_nodes_do_not_rely_on_each_other() -> Result<()> {
+async fn draining_both_nodes_that_have_a_model_replicates_it_to_a_third_node() -> Result<()> {
     let fleet = Fleet::start(&["", "", ""]).await?;
     let model = fleet.stage("m@r1", &[0, 1]).await?;
     model.remove_source()?;
@@ -125,7 +125,8 @@ async fn refused_node_removal_names_the_other_stopped_node_that_has_the_model() 
 
 #[tokio::test]
 async fn a_drain_goes_to_an_idle_node_instead_of_waiting_for_a_queued_job() -> Result<()> {
-    // The drain's copy would take the slot if it fitted beside the running transfer.
+    // Node 1 has space for only one version. Otherwise the drain's copy could take over its only transfer slot from the
+    // stalled download.
     let fleet = Fleet::start(&["", "--max-transfers=1 --max-store-size=768KiB", ""]).await?;
     let (model, slow) = (fleet.stage("m@r1", &[0]).await?, fleet.version("slow@r1")?);
     fleet.source.hold_at(0);

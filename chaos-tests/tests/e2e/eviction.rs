@@ -43,7 +43,7 @@ async fn copies_on_draining_and_dead_nodes_permit_no_eviction() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_whole_fleet_evicts_concurrently() -> Result<()> {
+async fn jobs_succeed_on_the_first_attempt_when_twelve_nodes_must_evict_concurrently() -> Result<()> {
     let mut nodes = [EVICTS; 13];
     nodes[0] = "";
     let fleet = Fleet::start(&nodes).await?;

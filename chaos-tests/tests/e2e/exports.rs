@@ -252,7 +252,7 @@ async fn same_bytes_with_a_new_modification_time_start_no_rollout() -> Result<()
         .await?;
     write("old", 2_000)?;
     fleet.fails(&update, 0, "pin chat unchanged").await?;
-    // A dry run reads no files, so it shows that the result is remembered.
+    // A dry run reads no files, so "unchanged" proves that the cluster remembers the previous comparison.
     fleet
         .fails(&update.replace("--watch", "--dry-run"), 0, "unchanged")
         .await?;

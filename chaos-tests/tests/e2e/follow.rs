@@ -149,12 +149,12 @@ async fn follows_switches_failures_and_restarts(kind: &str) -> Result<()> {
 }
 
 #[tokio::test]
-async fn sglang_follows_switches_failures_and_restarts() -> Result<()> {
+async fn follow_keeps_sglang_in_step_with_its_pin_across_failed_loads_and_engine_restarts() -> Result<()> {
     follows_switches_failures_and_restarts("sglang").await
 }
 
 #[tokio::test]
-async fn vllm_follows_switches_failures_and_restarts() -> Result<()> {
+async fn follow_keeps_vllm_in_step_with_its_pin_across_failed_loads_and_engine_restarts() -> Result<()> {
     follows_switches_failures_and_restarts("vllm").await
 }
 
@@ -279,7 +279,7 @@ async fn vllm_is_unpaused_after_a_refused_reload_and_after_follow_is_terminated_
 }
 
 #[tokio::test]
-async fn settings_decide_whether_and_when_an_engine_reloads() -> Result<()> {
+async fn sglang_reload_is_blocked_by_external_kv_storage_and_waits_for_all_the_engines_nodes() -> Result<()> {
     let fleet = Fleet::launch(1, crate::fleet::SHORT_GRACE, &[ACCEPTS, ""]).await?;
     let v1 = fleet.first_version("--min-ready=1").await?;
     let (engine, url) = engine::start(&v1).await?;

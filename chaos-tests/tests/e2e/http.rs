@@ -224,7 +224,7 @@ async fn unknown_nodes_and_other_validation_errors_are_reported_together() -> Re
 }
 
 #[tokio::test]
-async fn probes_respond_as_monitoring_expects() -> Result<()> {
+async fn every_master_passes_health_probes_and_only_the_leader_passes_leaderz() -> Result<()> {
     let mut cluster = Cluster::start(ClusterOptions {
         clients: 0,
         ..ClusterOptions::calm()

@@ -375,7 +375,7 @@ async fn unchanged_blocks_of_a_changed_file_are_cloned_unless_they_have_rotted()
 }
 
 #[tokio::test]
-async fn on_a_full_disk_the_catalog_never_names_a_version_that_the_pin_has_left() -> Result<()> {
+async fn wait_command_stops_returning_a_rolled_back_version_even_if_the_disk_is_full() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let disk = Disk::create(dir.path(), "disk", 32 * MIB)?;
     let fleet = start([Some(disk.path()), None]).await?;
@@ -393,7 +393,7 @@ async fn on_a_full_disk_the_catalog_never_names_a_version_that_the_pin_has_left(
 }
 
 #[tokio::test]
-async fn a_pin_switches_after_a_copy_turned_its_link_into_a_directory() -> Result<()> {
+async fn pin_update_quarantines_a_directory_that_has_replaced_the_pins_symlink() -> Result<()> {
     let mut fleet = Fleet::start(&[""]).await?;
     let old = fleet.pin("create --all", "m@1", &[0]).await?;
     fleet.stop(0).await?;

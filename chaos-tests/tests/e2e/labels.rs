@@ -18,7 +18,7 @@ pub(crate) async fn send(fleet: &Fleet, method: &str, path: &str, body: Value) -
 }
 
 #[tokio::test]
-async fn pins_follow_labels_across_restarts() -> Result<()> {
+async fn labels_set_by_an_operator_survive_restarts_and_decide_which_nodes_a_pin_selects() -> Result<()> {
     let mut fleet = Fleet::start(&["--label=pool=a", "--label=pool=b"]).await?;
     let version = fleet.pin("create --selector=pool=a", "m@r1", &[0]).await?;
     fleet.ok("nodes label n1:1 pool=a rack=rack-12").await?;
@@ -127,7 +127,7 @@ async fn only_the_owner_of_a_pin_can_update_it() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_dry_run_says_what_a_removal_would_lose() -> Result<()> {
+async fn dry_run_of_a_node_removal_lists_the_models_that_only_that_node_has() -> Result<()> {
     let mut fleet = Fleet::start(&[""]).await?;
     fleet.stage("m@r1", &[0]).await?;
     let path = "nodes/n0:1?force=true&dry_run=true";

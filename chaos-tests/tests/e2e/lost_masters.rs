@@ -48,7 +48,7 @@ async fn a_node_follows_the_membership_across_its_restart() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_follower_whose_disk_was_rolled_back_stops_and_is_named() -> Result<()> {
+async fn follower_whose_disk_was_rolled_back_exits_and_doctor_reports_the_cause() -> Result<()> {
     let mut fleet = Fleet::launch(3, "", &[""]).await?;
     let follower = (fleet.cluster.leader().await? + 1) % 3;
     let data = fleet.cluster.data_dirs[follower].display().to_string();
@@ -263,7 +263,8 @@ async fn unrelated_cluster_at_a_former_address_keeps_running_and_gets_a_node_onl
         Ok(fleet.cluster.ctl(&[0, 1], &["cluster", "remove", &old]).await?.0 == 0)
     })
     .await?;
-    // The policy that brings this pin to the node also brings it the new membership.
+    // The leader sends pins and the masters' membership in one policy message. So once the node links this pin, it also
+    // knows the new membership.
     let version = fleet.version("m@1")?;
     let pin = format!("pin create chat {version} --all --watch");
     let (code, _, error) = fleet

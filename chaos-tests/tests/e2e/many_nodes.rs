@@ -93,7 +93,7 @@ async fn every_command_takes_several_nodes_and_a_typo_changes_none() -> Result<(
 }
 
 #[tokio::test]
-async fn a_rerun_of_a_manifest_job_finds_it_whichever_nodes_are_up() -> Result<()> {
+async fn repeated_distribute_returns_the_existing_job_even_if_the_available_nodes_changed() -> Result<()> {
     let mut fleet = Fleet::start(&RACKS).await?;
     let version = fleet.version("m@r1")?;
     let command = format!("distribute {version} -l rack=a --count=2 --job-id=nightly --watch");
@@ -115,7 +115,7 @@ async fn a_rerun_of_a_manifest_job_finds_it_whichever_nodes_are_up() -> Result<(
         )
         .await?;
 
-    // This is what the command of 0.7.0 sends for --all.
+    // Create a job with the request that `mooncakectl` 0.7.0 sends for `distribute --all`.
     let manifest: Value = serde_json::from_str(&fleet.ok(&format!("manifest create {version}")).await?)?;
     let model = json!({"model_id": "m", "revision": "r1", "format": "bin", "provider": "test"});
     let request = json!({

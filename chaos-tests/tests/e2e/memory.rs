@@ -46,7 +46,7 @@ fn anonymous_mib(process: &Process) -> Result<u64> {
 }
 
 #[tokio::test]
-async fn object_ids_stay_on_a_nodes_disk_and_are_not_doubled_by_a_snapshot() -> Result<()> {
+async fn manifest_object_ids_stay_out_of_node_memory_and_raft_snapshots_do_not_double_them() -> Result<()> {
     const VERSIONS: u64 = 8;
     const IDS: u64 = 20_000;
     const ID_BYTES: u64 = 1000;

@@ -1,4 +1,4 @@
-//! A name means one commit on every node, and a commit is the union of its staged files.
+//! A branch or tag resolves to the same commit on every node, and a node serves all staged files of a commit together.
 
 mod cache;
 mod formats;
@@ -383,7 +383,7 @@ async fn file_subsets_of_a_commit_are_served_together_and_clients_cache_no_parti
 }
 
 #[tokio::test]
-async fn every_command_accepts_the_names_that_others_print() -> Result<()> {
+async fn commands_accept_a_version_name_in_every_form_that_the_cli_prints() -> Result<()> {
     let hubs = Hubs::start(1, &[""]).await?;
     let (fleet, old) = (&hubs.fleet, hubs.push("v1", MODEL));
     hubs.push("v2", MODEL);
@@ -436,7 +436,7 @@ async fn version_label_resolves_to_the_whole_commit_rather_than_a_file_subset_of
 }
 
 #[tokio::test]
-async fn duplicate_formats_and_dropped_filters_give_warnings() -> Result<()> {
+async fn cli_warns_of_weights_in_two_formats_and_of_a_pin_update_that_drops_file_filters() -> Result<()> {
     let hubs = Hubs::start(1, &[""]).await?;
     let (fleet, files) = (&hubs.fleet, format!("{MODEL} pytorch_model.bin"));
     hubs.push("main", &files);

@@ -455,7 +455,7 @@ async fn the_cluster_version_rises_when_all_support_it_and_keeps_old_programs_ou
 }
 
 #[tokio::test]
-async fn only_a_backup_that_has_reached_its_file_is_counted() -> Result<()> {
+async fn last_backup_metric_is_set_only_after_the_backup_file_is_written() -> Result<()> {
     let cluster = Cluster::start(ClusterOptions {
         masters: 1,
         clients: 0,

@@ -332,7 +332,7 @@ async fn invalid_files_and_requests_name_their_cause() -> Result<()> {
 }
 
 #[tokio::test]
-async fn repeating_an_update_retries_now_and_a_moved_store_shows_its_new_path() -> Result<()> {
+async fn repeating_a_failed_pin_update_retries_it_immediately() -> Result<()> {
     let mut fleet = crate::fleet::Fleet::start(&[""]).await?;
     fleet.pin("create --all", "m@1", &[0]).await?;
     let version = fleet.version("m@2")?;

@@ -259,7 +259,7 @@ async fn an_abandoned_push_frees_its_space_on_every_node() -> Result<()> {
 }
 
 #[tokio::test]
-async fn the_upload_trusts_a_node_at_any_address_but_no_other_member() -> Result<()> {
+async fn push_accepts_the_nodes_certificate_at_any_address_but_refuses_a_masters() -> Result<()> {
     let options = mooncake_testbed::ClusterOptions {
         masters: 1,
         clients: 1,
@@ -268,7 +268,7 @@ async fn the_upload_trusts_a_node_at_any_address_but_no_other_member() -> Result
     let mut fleet = Fleet::prepare(options).await?;
     fleet.cluster.secure()?;
     fleet.start_masters().await?;
-    // Like a pod's, the certificate does not name the address.
+    // The node's certificate does not name the node's address, as is usual for a Kubernetes pod.
     let identity = mooncake_tls::Identity::Node(fleet.cluster.nodes[0].clone());
     fleet
         .cluster
@@ -304,7 +304,7 @@ async fn the_upload_trusts_a_node_at_any_address_but_no_other_member() -> Result
 }
 
 #[tokio::test]
-async fn impossible_push_is_refused_before_any_upload() -> Result<()> {
+async fn push_is_refused_before_upload_if_no_node_allows_it_or_the_weights_are_invalid() -> Result<()> {
     let mut fleet = Fleet::start(&[""]).await?;
     let dir = fleet.checkpoint("m", &Weights::synthetic(1 << 20))?;
     fleet

@@ -54,7 +54,7 @@ async fn awaited_model_overtakes_running_transfers_of_higher_priority() -> Resul
 }
 
 #[tokio::test]
-async fn download_yields_with_a_reason_and_spends_no_attempt() -> Result<()> {
+async fn download_preempted_by_a_higher_priority_is_shown_as_queued_and_uses_up_no_attempt() -> Result<()> {
     let mut fleet = Fleet::start(&["--download-limit=2MiB/s --source-connections=2"]).await?;
     let (low, high) = (version(&fleet, "low")?, version(&fleet, "high")?);
     fleet
@@ -200,7 +200,8 @@ async fn node_choice_for_a_count_accounts_for_queued_transfers() -> Result<()> {
         let job = fleet.json(&format!("distribute {source} --count=1")).await?;
         chosen.push(job["target_nodes"][0] == fleet.cluster.nodes[0]);
     }
-    // A node's free space lags behind its running transfer, which can then count twice.
+    // The split need not be exactly even. A node's reported free space lags behind its running transfer, so the master
+    // can count that transfer's size twice.
     let on_first = chosen.iter().filter(|is_first| **is_first).count();
     assert!((2..=4).contains(&on_first), "{chosen:?}");
     Ok(())

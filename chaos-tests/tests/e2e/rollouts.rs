@@ -171,8 +171,8 @@ async fn a_watched_update_waits_for_the_nodes_that_it_selects() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_rollback_restores_a_directory_that_was_removed() -> Result<()> {
-    // Without the periodic check, only the pin can reveal the loss.
+async fn rollback_stages_the_previous_version_again_on_a_node_that_lost_its_directory() -> Result<()> {
+    // Disable the scrub on node 1, so that only the rollback can reveal that its copy is gone.
     let fleet = Fleet::start(&["", "--scrub-rate=0"]).await?;
     let v1 = fleet.pin("create --all", "m@v1", &[0, 1]).await?;
     fleet.pin("update", "m@v2", &[0, 1]).await?;

@@ -112,7 +112,7 @@ async fn the_first_named_target_seeds_a_local_model() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_refused_listing_names_a_draining_node_that_has_access() -> Result<()> {
+async fn error_names_the_draining_node_if_no_other_node_may_read_the_source() -> Result<()> {
     let fleet = Fleet::start(&["", NO_ACCESS]).await?;
     fleet.ok("nodes drain n0:1").await?;
     let command = format!("distribute file://{} --to=n1:1", fleet.version("m@r1")?);

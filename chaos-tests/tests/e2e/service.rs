@@ -51,7 +51,7 @@ async fn programs_notify_the_supervisor_without_a_quorum_and_survive_sighup() ->
 }
 
 #[tokio::test]
-async fn a_configuration_is_checked_without_starting() -> Result<()> {
+async fn check_config_validates_flags_without_binding_ports_or_writing_data() -> Result<()> {
     let fleet = prepare().await?;
     let cluster = &fleet.cluster;
     let _taken = [&cluster.rpc_addresses[0], &cluster.nodes[0]].map(std::net::TcpListener::bind);

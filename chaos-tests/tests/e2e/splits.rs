@@ -1,4 +1,4 @@
-//! Wiped, restored and recovered masters beside the cluster that they came from.
+//! Split clusters: wiped, restored and recovered masters that run at the same time as their original cluster.
 
 use crate::{JOB, fleet::Fleet};
 use anyhow::{Result, ensure};
@@ -302,7 +302,7 @@ async fn nodes_rejoin_a_removed_master_restored_from_a_backup_without_a_cluster_
         .cluster
         .operate(&["cluster", "add", &address, "--promote"])
         .await?;
-    // The backup does not know this disk.
+    // Wipe the node's store, so that it rejoins with a disk id that is not in the backup.
     std::fs::remove_dir_all(&fleet.cluster.roots[0])?;
     fleet.join(0, "").await?;
     fleet.stage("m@0", &[0]).await?;

@@ -135,7 +135,7 @@ async fn an_idle_node_checks_a_bounded_number_of_pinned_files_and_still_finds_da
         Ok((checked >= 512).then_some(checked))
     })
     .await?;
-    // A slow machine only makes the checks rarer.
+    // This upper bound also holds on a slow machine, where the checks run less often.
     let most_checks = start.elapsed().as_secs() / 2 + 2;
     assert!(
         checked <= most_checks * 256,
@@ -157,7 +157,7 @@ async fn client_exits_when_its_store_is_replaced_and_then_restores_the_pinned_mo
     let mut nodes = Nodes::start(&files, Some(root.clone()), &[]).await?;
     let directory = nodes.pin().await?;
 
-    // The directory is adopted: only the file that it lacks is fetched.
+    // The node loses its records but reuses the model's directory, so it fetches only the missing file.
     fs::rename(root.join(".mooncake"), dir.path().join("records"))?;
     fs::remove_dir_all(directory.join("sub"))?;
     nodes.supervise().await?;
@@ -221,7 +221,7 @@ async fn min_free_is_kept_by_refusing_or_evicting() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_second_file_system_below_the_root_is_named_before_the_transfer() -> Result<()> {
+async fn job_fails_before_any_transfer_if_the_models_directory_is_on_another_file_system() -> Result<()> {
     let fleet = crate::fleet::Fleet::start(&[""]).await?;
     let (model, drive) = (fleet.version("m@r1")?, tempfile::tempdir_in("/dev/shm")?);
     std::os::unix::fs::symlink(drive.path(), fleet.cluster.roots[0].join("test"))?;

@@ -165,7 +165,7 @@ async fn check_teams_and_labels(fleet: &mut Fleet) -> Result<()> {
         "{history}"
     );
 
-    // The source is gone, so only the stored digest of the request can make this a retry.
+    // The source is gone, so the master can recognize this request as a retry only by its stored digest.
     let request = serde_json::from_slice(&fs::read(cluster.dir().join("listed.json"))?)?;
     let (status, job) = cluster.post_job(&request).await?;
     assert!(status == 200 && job["status"] == "completed", "{job:#}");

@@ -158,7 +158,7 @@ async fn waiting_reasons_name_rate_limits_and_a_slow_disk() -> Result<()> {
     expect(&mut fleet, "up", 2, "peers", "no peer is sending").await?;
     cancel(&fleet, "up").await?;
 
-    // Writes wait once 64 MiB are not journaled.
+    // With slow syncs, the node pauses its writes once 64 MiB are written but not yet recorded in its journal.
     let slow = mooncake_testbed::testbed::SlowSyncs::build(fleet.cluster.dir())?;
     slow.preload(&mut fleet.cluster.clients[3]);
     fleet.join(3, "--memory-budget=256MiB").await?;

@@ -64,7 +64,7 @@ async fn transfer_finishes_while_all_masters_are_dead() -> Result<()> {
 }
 
 #[tokio::test]
-async fn leader_without_a_quorum_does_not_refuse_a_new_disk_as_a_duplicate() -> Result<()> {
+async fn leader_without_a_quorum_does_not_refuse_a_wiped_node_as_a_duplicate_node_id() -> Result<()> {
     let mut bed = Bed::start("newdisk", &[("w.bin", 1 << 20)], None).await?;
     let leader = bed.cluster.leader().await?;
     let followers = [1, 2].map(|step| (leader + step) % 3);

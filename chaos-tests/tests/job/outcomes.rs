@@ -52,7 +52,7 @@ async fn job_stages_a_lost_copy_again_before_it_completes() -> Result<()> {
 }
 
 #[tokio::test]
-async fn download_moves_to_the_source_of_another_job() -> Result<()> {
+async fn shared_download_moves_to_another_jobs_source_when_the_stalled_job_is_canceled() -> Result<()> {
     let (mut bed, stalled, _mirror) = start_with_stalled_mirror("moved").await?;
     for (id, base) in [
         ("stalled", stalled.url.clone()),

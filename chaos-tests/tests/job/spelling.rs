@@ -1,4 +1,4 @@
-//! A request means the same however it is spelled.
+//! Equivalent forms of a request, such as other JSON encodings or another file order, have the same effect.
 
 use crate::{JOB, bed::Bed};
 use anyhow::Result;

@@ -1,4 +1,4 @@
-//! The drill against masters that serve reads without a quorum.
+//! The drill must report masters that serve reads without confirming their leadership with a quorum.
 
 #[path = "../chaos/drill/runner.rs"]
 mod runner;
@@ -8,7 +8,7 @@ use anyhow::Result;
 use mooncake_testbed::{Nemesis, Testbed, TestbedOptions, Who};
 
 #[tokio::test]
-async fn the_drill_detects_stale_reads() -> Result<()> {
+async fn drill_reports_failed_reads_when_masters_skip_the_read_index() -> Result<()> {
     for switches in ["", "skip_read_index"] {
         let options = TestbedOptions {
             clients: 0,

@@ -226,7 +226,7 @@ async fn respond(
     };
     match engine.post(&uri.to_string(), &body) {
         Some(()) => (StatusCode::OK, Json(json!({"success": true}))),
-        // vLLM's Rust frontend numbers its errors.
+        // vLLM's Rust frontend puts a call id in the error message, so the same failure never has the same text.
         None if uri.path() == "/collective_rpc" => {
             *connection.is_closing.lock() = true;
             let message = format!(

@@ -269,7 +269,7 @@ async fn until_loaded_waits_for_the_engines_of_a_restarted_node_but_not_for_a_st
     engines.followers[1].terminate(JOB).await?;
     engines.fleet.cluster.clients[0].kill();
     engines.fleet.join(0, ACCEPTS).await?;
-    // The engine that has the version reports first.
+    // After the node's restart, let the engine that has loaded the new version report before the blocked one.
     engines.followers[1].start()?;
     eventually("it is shown", async || {
         Ok(engines

@@ -56,7 +56,7 @@ async fn reloaded_lora_adapter_gets_a_new_id_unless_all_adapters_fit_in_max_cpu_
 }
 
 #[tokio::test]
-async fn older_release_replaces_an_adapter_only_if_its_cache_can_be_reset() -> Result<()> {
+async fn lora_adapter_is_reloaded_on_older_vllm_only_if_the_engines_cache_can_be_reset() -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS]).await?;
     let v1 = fleet.first_version("").await?;
     let (engine, url) = engine::start("base").await?;
@@ -106,7 +106,7 @@ async fn changed_pooling_config_requires_an_engine_restart_instead_of_a_reload()
 }
 
 #[tokio::test]
-async fn quantized_and_hybrid_models_need_a_restart_unless_ignored_or_given_to_a_command() -> Result<()> {
+async fn quantized_and_hybrid_models_need_a_restart_unless_follow_has_ignore_or_exec_flag() -> Result<()> {
     for (kind, check, config) in [
         (
             "sglang",

@@ -43,7 +43,7 @@ async fn node_completes_a_partial_huggingface_cache_and_never_deletes_the_librar
 }
 
 #[tokio::test]
-async fn deleting_from_the_cache_reaches_no_staged_file() -> Result<()> {
+async fn deleting_a_revision_from_the_hub_cache_leaves_the_staged_files_intact() -> Result<()> {
     let mut hubs = Hubs::start(1, &[""]).await?;
     let commit = hubs.push("main", MODEL);
     hubs.fleet.ok("pin create chat hf://Org/m --all --watch").await?;

@@ -45,7 +45,7 @@ impl Hubs {
 }
 
 #[tokio::test]
-async fn transformers_loads_each_new_format_from_the_endpoint_and_the_cache() -> Result<()> {
+async fn transformers_loads_sha256_and_xet_repositories_from_the_hub_endpoint_and_cache() -> Result<()> {
     let snapshot = [
         "snapshot",
         "sentence-transformers/all-MiniLM-L6-v2",
@@ -139,7 +139,7 @@ async fn xet_file_is_verified_and_reused() -> Result<()> {
     hubs.push_xet("v2", &weights, &weights).await?;
     hubs.upstream.lock().sent.clear();
     fleet.ok("distribute hf://Org/m@v2 --all --watch").await?;
-    // A listing reads the start of the file.
+    // The node reuses the file, but the hub still sends some bytes, because listing reads the file's start.
     let sent = hubs.upstream.lock().sent.get(WEIGHTS).copied().unwrap_or(0);
     assert!(sent < weights.len() / 2, "{sent}");
     Ok(())

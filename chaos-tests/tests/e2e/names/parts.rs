@@ -227,7 +227,7 @@ async fn commands_show_the_kind_of_a_model_and_its_missing_files() -> Result<()>
 }
 
 #[tokio::test]
-async fn broken_version_moves_neither_the_models_name_nor_a_pin() -> Result<()> {
+async fn version_with_incomplete_weights_becomes_neither_main_nor_a_pins_current_version() -> Result<()> {
     let hubs = Hubs::start(1, &[""]).await?;
     let (fleet, whole) = (&hubs.fleet, hubs.push("main", MODEL));
     fleet.ok("pin create chat hf://Org/m --all --watch").await?;

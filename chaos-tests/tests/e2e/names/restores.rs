@@ -1,4 +1,4 @@
-//! A restore moves no link and no name.
+//! Restoring a backup does not by itself change the version that a pin's symlink or a model's name points to.
 
 use super::*;
 use std::{fs, time::Duration};
@@ -196,7 +196,7 @@ async fn applying_an_exported_pin_file_confirms_a_restored_pin_and_reports_it_as
 }
 
 #[tokio::test]
-async fn restore_at_a_held_cluster_version_warns_that_it_cannot_guard_pins() -> Result<()> {
+async fn restore_at_cluster_version_22_warns_that_pins_take_effect_without_confirmation() -> Result<()> {
     let mut fleet = Fleet::launch(1, "--max-cluster-version=22", &[""]).await?;
     let version = fleet.version("m@1")?;
     fleet

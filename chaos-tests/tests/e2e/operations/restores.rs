@@ -125,7 +125,7 @@ async fn backup_is_complete_and_restores_a_cluster() -> Result<()> {
 }
 
 #[tokio::test]
-async fn three_masters_are_restored_side_by_side() -> Result<()> {
+async fn three_masters_restored_from_the_same_backup_form_one_cluster() -> Result<()> {
     let mut bed = Bed::start_with("three", &[("a.bin", 1 << 20)], None, one_client()).await?;
     put_job(&mut bed, "kept").await?;
     bed.cluster.wait_ended("kept", JOB).await?;

@@ -191,7 +191,7 @@ async fn the_scope_still_applies_when_a_sealed_model_is_downloaded_again() -> Re
 }
 
 #[tokio::test]
-async fn a_pin_cannot_shadow_a_foreign_model() -> Result<()> {
+async fn scoped_token_cannot_name_a_pin_after_a_model_outside_its_scope() -> Result<()> {
     let teams = Teams::start(1, &[""], &[]).await?;
     teams.stage(&teams.admin, "base", &[0]).await?;
     let pin = teams.pin_request("base", "own/m")?;

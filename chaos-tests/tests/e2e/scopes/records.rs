@@ -148,7 +148,7 @@ async fn pin_version_shows_its_source_without_secrets_and_only_within_the_scope(
 }
 
 #[tokio::test]
-async fn pull_through_follows_the_scope_and_is_recorded() -> Result<()> {
+async fn pull_through_outside_the_tokens_scope_is_denied_and_audited() -> Result<()> {
     let upstream = std::sync::Arc::<parking_lot::Mutex<Upstream>>::default();
     let commit = upstream.lock().push("main", "config.json w.safetensors");
     let (url, _server) = serve(axum::Router::new().fallback(respond).with_state(upstream.clone())).await?;

@@ -363,7 +363,7 @@ async fn a_node_without_masters_enforces_scope_and_expiry() -> Result<()> {
 }
 
 #[tokio::test]
-async fn bad_limits_are_refused_and_expiry_is_announced() -> Result<()> {
+async fn token_with_invalid_scope_or_lifetime_is_refused_and_a_metric_warns_of_expiry() -> Result<()> {
     let teams = Teams::start(1, &[], &[]).await?;
     for (fields, why) in [
         (json!({"models": []}), "at least one"),

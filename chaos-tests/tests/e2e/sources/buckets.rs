@@ -228,7 +228,7 @@ async fn s3_source_handles_regions_directory_markers_encodings_changed_etags_and
     mock.lock().holds_node_0 = true;
     let shared = json!({"job_id": "shared", "source": "s3://near/large", "selector": {}, "seeds": 3, "seed_node_id": cluster.nodes[0]});
     cluster.create(&shared).await?;
-    // An extra seed restarts when it has more than its own third, in blocks of 256 KiB.
+    // Restart an extra seed once it has blocks from another seed. Its own share is 32 of the 96 blocks of 256 KiB.
     eventually("the extra seeds exchange blocks", async || {
         Ok((mooncake_testbed::model::journaled_blocks(&cluster.roots[2])?.len() > 48).then_some(()))
     })
@@ -318,7 +318,8 @@ async fn virtual_hosted_endpoint_is_never_used_for_another_bucket() -> Result<()
     let (url, _server) = serve(Router::new().fallback(s3).with_state(mock.clone())).await?;
     let model = directory(&[("config.json", b"{}")])?;
     mock.lock().put("m", model.path())?;
-    // The mock takes the bucket from the path, which the library treats like the host name.
+    // This endpoint names the bucket `near` in its path, where the mock expects it. The S3 library treats it like an
+    // endpoint that has the bucket in its host name.
     let environment = [
         ("AWS_ENDPOINT_URL", &*format!("{url}/near")),
         ("AWS_VIRTUAL_HOSTED_STYLE_REQUEST", "true"),

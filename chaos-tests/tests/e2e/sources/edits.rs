@@ -122,7 +122,7 @@ async fn next_job_downloads_only_the_files_that_changed_during_the_failed_one() 
 }
 
 #[tokio::test]
-async fn comparison_reads_each_byte_once_and_in_ranges() -> Result<()> {
+async fn comparing_a_reuploaded_source_with_its_copy_reads_each_byte_once_by_range_requests() -> Result<()> {
     let (bucket, mut cluster, _server) = start().await?;
     upload(&bucket, 0);
     let mut body = request("s3://bucket/m/");

@@ -188,7 +188,7 @@ fn checkout(commit: u8) -> Result<tempfile::TempDir> {
 }
 
 #[tokio::test]
-async fn real_models_equal_snapshot_download() -> Result<()> {
+async fn models_staged_from_the_real_hub_match_what_huggingface_hub_downloads() -> Result<()> {
     // The test bed removes proxy and certificate settings from the nodes, but these nodes need the network.
     let proxies: Vec<_> = std::env::vars()
         .filter(|(name, _)| name.to_lowercase().ends_with("_proxy") || name.starts_with("SSL_CERT_"))

@@ -13,7 +13,7 @@ fn login(request: &Request) -> &str {
         .map_or("", |value| value.to_str().unwrap())
 }
 
-/// Restarts node 0 with one file for each prefix.
+/// Restarts node 0 with one credentials file for each pair of a URL prefix and the file's content.
 async fn log_in(cluster: &mut Cluster, files: &[(String, String)]) -> Result<tempfile::TempDir> {
     let dir = tempfile::tempdir()?;
     for (at, (prefix, text)) in files.iter().enumerate() {

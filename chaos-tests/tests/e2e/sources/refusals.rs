@@ -42,7 +42,7 @@ async fn respond(State(sts_codes): State<Arc<Mutex<Vec<&'static str>>>>, request
 }
 
 #[tokio::test]
-async fn response_names_the_refusing_service_its_message_and_the_retry_time() -> Result<()> {
+async fn source_refusal_is_reported_with_the_service_its_message_and_the_retry_time() -> Result<()> {
     let sts_codes = Arc::new(Mutex::new(Vec::new()));
     let (url, _server) = serve(Router::new().fallback(respond).with_state(sts_codes.clone())).await?;
     let token = directory(&[("token", SECRET.as_bytes())])?;

@@ -351,7 +351,8 @@ async fn pull_through_serves_only_signed_repositories() -> Result<()> {
         download(served).await.context(digit)?;
     }
 
-    // An operator signs a stranger's commit. Pulls then list and supply that signature, which has another length.
+    // An operator signs a commit that had only an untrusted signature. The hub endpoint then lists and serves the
+    // operator's signature, which is padded so that its size tells the two apart.
     push(&stranger, "f")?;
     let ours = copy(&stranger, &models.path().join("ours")).await?;
     let bundle = format!("{ours}/model.sig");

@@ -296,7 +296,7 @@ async fn master_key_can_be_revoked_only_after_the_master_gets_a_new_key() -> Res
 }
 
 #[tokio::test]
-async fn a_shared_key_is_rolled_and_then_revoked_without_locking_a_node_out() -> Result<()> {
+async fn key_shared_by_nodes_can_be_rotated_and_then_revoked_without_locking_a_node_out() -> Result<()> {
     let (mut fleet, pki) = secured(1, 2).await?;
     let issue = format!("certs issue {} --node=*", pki.file(""));
     fleet.ok(&issue).await?;
