@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn step_is_found_in_a_state_file_that_is_invalid_json() {
+    fn training_step_is_found_in_a_trainer_state_file_that_is_invalid_json() {
         assert_eq!(
             step_in_state(r#"{"best_global_step": 1, "loss": NaN, "global_step" : 700}"#),
             Some(700)
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn the_step_is_found_in_the_directories_of_other_trainers() {
+    fn training_step_is_parsed_from_checkpoint_paths_of_transformers_verl_and_prime_rl() {
         let paths = [
             "a/checkpoint-1",
             "global_step_2/actor/huggingface",

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_in_shared_memory_is_not_remembered() {
+    fn digest_of_a_file_in_shared_memory_is_not_cached() {
         let dir = tempfile::tempdir_in("/dev/shm").unwrap();
         let (cache, path) = (DigestCache(dir.path().join("cache")), dir.path().join("w.bin"));
         File::create(&path).unwrap().set_len(MIN_BYTES).unwrap();
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cache_is_bounded() {
+    fn pruning_shrinks_the_digest_cache_to_its_maximum_number_of_entries() {
         let dir = tempfile::tempdir().unwrap();
         (0..MAX_ENTRIES + 3).for_each(|name| fs::write(dir.path().join(name.to_string()), "").unwrap());
         DigestCache(dir.path().into()).prune();

@@ -206,7 +206,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn every_pin_has_its_own_valid_name() {
+    fn long_pin_object_names_map_to_distinct_valid_names_on_the_masters() {
         let name = |namespace: &str, name: &str| cluster_name(&pin(namespace, name, json!({})));
         assert_eq!(name("team", "chat.v2"), "team.chat.v2");
         let long = "n".repeat(252);

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reference_matches_every_spelling_of_its_source_and_no_other() {
+    fn oci_reference_matches_equivalent_source_urls_but_not_another_tag_or_registry() {
         for (reference, source, expected) in [
             ("host/org/m:v1", "oci://host/org/m:v1", true),
             ("host/org/m", "oci://HOST/org/m:latest", true),

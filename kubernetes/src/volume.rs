@@ -353,8 +353,9 @@ impl csi::node_server::Node for Driver {
         if is_mounted {
             return Ok(Response::new(Empty {}));
         }
-        // After a final error the kubelet deletes the mount point and its record, and the pod can be deleted without a
-        // delay. But if an earlier call was interrupted, a restarted kubelet needs that record to ever finish with the
+        // Return a final error code only if this call has created the mount point. The kubelet then deletes the mount
+        // point and its own record of the volume, so the pod can be deleted without delay. If the mount point is left
+        // from an interrupted call, return `Unavailable`, because a restarted kubelet needs that record to clean up the
         // pod.
         let fail =
             |code, reason: &str| Status::new(if is_new { code } else { Code::Unavailable }, escape(reason));

@@ -59,7 +59,8 @@ pub struct Tree {
 const MAX_LISTING_ENTRIES: usize = 16_384;
 
 impl Tree {
-    /// Identifies the present content of the root, whichever of its files were selected. Blocks.
+    /// Returns a digest of the paths, sizes and change times of the files below the root, including those that were not
+    /// selected. Hidden files are skipped. Does blocking I/O.
     pub fn listing(&self) -> String {
         let entries = walkdir::WalkDir::new(&self.root).sort_by_file_name().into_iter();
         let entries = entries.filter_entry(|entry| {

@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn each_failure_fails_one_check_and_names_its_cause() {
+    fn each_defect_in_a_drill_round_fails_one_check_that_names_the_likely_cause() {
         type Spoil = fn(&mut Summary, &mut Events);
         fn job(events: &mut Events) -> &mut JobEvents {
             events.job.as_mut().ok().unwrap()

@@ -37,12 +37,13 @@ const CHECK_WAIT: Duration = Duration::from_secs(2);
 /// The delay after the first failed attempt. It doubles with each further one, up to [`MAX_RETRY`].
 const FIRST_RETRY: Duration = Duration::from_secs(5);
 const MAX_RETRY: Duration = Duration::from_secs(600);
-/// The most failed reloads of one version, where no slot is needed. Each of them interrupts the engine.
+/// How many failed reloads of one version make `follow` give up, because each one interrupts the engine. This does not
+/// apply to a reload that needs a slot under `--max-reloading`.
 const MAX_RELOADS: u32 = 3;
 /// A load is overdue after twice its expected time, but not sooner than this.
 const MIN_OVERDUE: Duration = Duration::from_secs(30);
-/// A slow load's rate, in bytes per millisecond. A load is expected to take as long as it would at this rate, or as
-/// long as the last one if that took longer.
+/// A pessimistic load rate, in bytes per millisecond. The expected duration of a load is its size divided by this rate,
+/// or the duration of the previous load if that is longer.
 const SLOW_LOAD_RATE: u64 = 200_000;
 
 /// A status and its reason.

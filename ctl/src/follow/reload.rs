@@ -272,7 +272,8 @@ impl Reload {
         }
         match (self.protocol, kind) {
             _ if !was_loading => {}
-            // SGLang rejects every version for the same reason, so no load has written anything.
+            // SGLang has rejected every load of this reload with the same error, so the cause is not in the weights,
+            // and no load has changed them.
             (Protocol::Sglang, FaultKind::Rejected) if is_alike => {
                 (self.weights, self.restore_fault) = (self.initial, None)
             }

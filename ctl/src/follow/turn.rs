@@ -53,8 +53,9 @@ pub(super) struct Turn {
     wanted: Option<ModelRef>,
     /// The version that this process has given the engine since the engine's start.
     given: Option<ModelRef>,
-    /// Whether loading the wanted version has failed. `has_died` is whether the engine died with that version.
+    /// Whether loading the wanted version has failed.
     has_failed_load: bool,
+    /// Whether the engine has died with the wanted version.
     has_died: bool,
 }
 
@@ -165,7 +166,8 @@ impl Turn {
         let Stage::Trial(ticket, since) = self.stage else {
             return;
         };
-        // The next version may be the fix, so a failing engine does not wait for the verdict on the previous one.
+        // End the trial early if the engine is failing and the node already links another version, which may be the
+        // fix.
         let is_obsolete = !facts.has_wanted && health.failure().is_some();
         let min_healthy = match facts.is_good_version && facts.has_wanted {
             true => Duration::ZERO,

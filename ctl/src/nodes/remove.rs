@@ -108,8 +108,8 @@ struct Removal<'a> {
 
 impl Removal<'_> {
     /// Revokes every key that only this node has used, because its disk may hold earlier keys too. The latest key goes
-    /// first, so a refusal because of a last copy changes nothing. Returns the outcome for the last key, with all lost
-    /// models.
+    /// first, so if the masters refuse because the node has a model's last copy, no key has been revoked yet. Returns
+    /// the outcome for the last key, with the models that any of the revocations left without a copy.
     async fn revoke(&self, keys: &KeyList) -> Result<KeyChanged, Failure> {
         let node = self.node;
         let request = |key: &Option<String>| ChangeKey {

@@ -178,8 +178,8 @@ async fn apply(
         }
         planned.pins += usize::from(is_new);
         if !is_new_version {
-            // Ask again, because the first response has counted the version twice on the nodes that an earlier pin of
-            // the file gives it to.
+            // An earlier pin in the file has the same version, so the first response counted its size twice on the
+            // nodes that both pins select. Repeat the dry run without that version in the planned bytes.
             (request.dry_run, request.planned_bytes) = (true, planned.bytes(Some(model)));
             applied.fit = api.apply_pin(&request).await?.fit;
         }

@@ -111,7 +111,7 @@ impl Engines {
         let (current, ids) = (&pin.current, details.engine_ids.as_ref());
         let model = &current.model_ref;
         let present = self.add(groups);
-        // An engine that another has replaced is not missing.
+        // Count no more engines as missing than the total has dropped by, so that a replaced engine does not count.
         let missing = ids
             .map_or(u64::MAX, |ids| self.track(ids))
             .min(self.count - present);

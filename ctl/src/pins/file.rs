@@ -243,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_priority_may_be_negative() {
+    fn pin_file_accepts_a_negative_priority_but_not_a_negative_step() {
         let error = |key: &str| {
             let text = format!("pins: [{{name: a, source: 'hf://a/b', all: true, {key}: -1}}]");
             parse(&text, Path::new("/")).err().unwrap_or_default()

@@ -33,7 +33,8 @@ pub(super) async fn default_model_id(
     pin: Option<&str>,
     existing: Option<&PinView>,
 ) -> Result<Option<String>, Failure> {
-    // Under a hub's or another team's id, a fine-tune would reach everybody who asks for the original.
+    // Reuse the pin's model id only if it is neither a hub's nor another team's. Otherwise callers that ask for the
+    // original model would get this fine-tune.
     let limits = api.whoami().await?.limits;
     let is_own = |id: &str| {
         let mut patterns = limits.scope.iter().flat_map(|scope| &scope.models);

@@ -97,7 +97,7 @@ async fn mistakes_in_a_manifest_name_the_field() {
 }
 
 #[tokio::test]
-async fn a_large_file_needs_little_memory() {
+async fn distribute_handles_a_2_gib_file_within_64_mib_of_memory() {
     let (fake, dir) = (Fake::start(friendly).await, directory());
     for (name, code) in [("big.gguf", 0), ("big.json", 2)] {
         fs::File::create(at(&dir, name))

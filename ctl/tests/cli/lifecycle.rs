@@ -3,7 +3,7 @@
 use crate::*;
 
 #[tokio::test]
-async fn a_name_resolves_to_exactly_one_version() {
+async fn model_name_is_accepted_only_if_it_matches_exactly_one_version() {
     let fake = Fake::start(|r| {
         let versions = [
             ("abcd12", "bin"),

@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_standby_waits_until_the_leader_has_stopped() {
+    fn standby_claims_the_lease_only_after_the_leaders_renew_deadline_has_passed() {
         assert!(!may_claim(Some("other"), "me", RENEW_DEADLINE + INTERVAL));
         assert!(may_claim(Some("other"), "me", LEASE_DURATION));
         assert!(may_claim(Some("me"), "me", Duration::ZERO));

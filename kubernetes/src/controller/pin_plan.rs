@@ -147,8 +147,9 @@ impl Policy<'_> {
             return Err(Refusal::new(INVALID, format!("weights: {why}")));
         }
         let namespace = pin::namespace(pin);
-        // Restrict explicit names. All namespaces share the versions of one name, and without checksums only a derived
-        // revision tells two sources apart.
+        // Allow an explicit model id or revision only under the namespace's own prefix. Model names are shared by all
+        // namespaces, so a Pin could otherwise name another team's version. Without checksums, only a revision that is
+        // derived from the source tells two sources apart.
         let is_own_id = spec
             .model_id
             .as_ref()
@@ -190,8 +191,8 @@ impl Policy<'_> {
             applied.source_digest == source_digest
                 && applied.model == actual.pin.wanted().model_ref.to_string()
         });
-        // The spec confirms a restored pin's own version, but not the good version to which a stopped rollout would
-        // return.
+        // After a restore, confirm the pin if the spec asks for the version that the backup has. Do not confirm it if
+        // the spec sets `hold`, or if the nodes would link the good version instead, which the spec does not ask for.
         let confirms = same_version
             .filter(|_| rollout.unconfirmed.is_some() && !spec.hold && !rollout.links_good_version)
             .map(|(_, actual)| actual.pin.wanted().model_ref.clone());

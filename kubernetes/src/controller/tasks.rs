@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn work_pauses_after_a_success_and_backs_off_after_a_failure() {
+    async fn task_is_repeated_after_a_pause_on_success_and_with_backoff_on_failure() {
         assert_eq!(ends(|_| Some(0), 0, false).await, [0, 11]);
         assert_eq!(ends(|_| Some(0), 0, true).await, [0, 2, 5, 10, 15]);
         assert_eq!(
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn no_result_is_lost_when_a_whole_fleet_finishes_in_one_round() {
+    async fn every_error_is_returned_when_1000_tasks_fail_between_two_controller_rounds() {
         let mut tasks = Tasks::new("test", LIMITS);
         for expected in [0, 1000] {
             let fail = |node: &u32| {

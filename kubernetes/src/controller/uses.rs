@@ -140,8 +140,8 @@ fn claims_on<'a>(pin: &'a Pin, claims: &Claims<'a>) -> Vec<Claim<'a>> {
 fn in_use<'a>(pin: &Pin, actual: &'a PinDetails, claims: &[Claim<'a>]) -> InUse<'a> {
     let kept = HashMap::<_, _>::from_iter(versions(actual).map(|model| (model.to_string(), model)));
     let named = |source: &str| kept.get(&pin.status.as_ref()?.model_of(source)?).copied();
-    // Without a count, a running pod's use of the current version need not be reported: its node is selected anyway,
-    // and gets that version back if it loses it.
+    // If the pin has no `count`, a running pod's use of the current version need not be reported. The pin selects that
+    // pod's node anyway, and stages the version there again if it is lost.
     let has_count = actual.pin.settings.count.is_some();
     let is_other = |model: &ModelRef| *model != actual.pin.current.model_ref;
     let needed = claims.iter().filter(|claim| {
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn pod_with_a_reference_uses_the_pins_that_have_that_source() {
+    fn pod_with_an_oci_reference_uses_the_pins_of_its_namespace_with_that_source() {
         let pods = [Arc::new(pod(
             "a",
             "Pending",
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_pods_are_kept_when_the_uses_exceed_the_limit() {
+    fn pending_pod_is_still_reported_when_a_pin_has_more_pods_than_can_be_reported() {
         let running = (0..MAX_PIN_USES).map(|n| pod(&format!("n{n}"), "Running", json!({"pin": "chat"})));
         let used = used(
             running

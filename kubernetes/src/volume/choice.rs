@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn reference_mounts_the_pin_with_that_source_or_says_which_to_create() {
+    fn volume_with_an_oci_reference_mounts_the_matching_pin_or_says_which_to_create() {
         let attributes = [
             (reference::ATTRIBUTE, "host/org/m:v1"),
             (reference::TYPE_ATTRIBUTE, "image"),

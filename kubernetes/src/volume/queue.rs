@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn volume_is_removed_while_a_change_hangs_and_its_lease_is_released_later() {
+    async fn unmount_succeeds_while_another_mount_operation_hangs_and_releases_its_lease_later() {
         let dir = tempfile::tempdir().unwrap();
         let (queue, volume) = with_volume(dir.path());
         for path in [".mooncake", "m/v"] {

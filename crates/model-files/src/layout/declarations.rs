@@ -27,7 +27,8 @@ const MAX_NEEDS: usize = 32;
 const MAX_DOCUMENT_BYTES: u64 = 1 << 20;
 /// The bytes that a safetensors header takes for each tensor besides its name, rounded up.
 const TENSOR_ENTRY_BYTES: u64 = 100;
-/// Without an index, the first read of a header is a small part of its file, within these bounds.
+/// The minimum and maximum length of the first read of a header, in bytes. Within them, 1/256 of the file is read,
+/// unless an index predicts the header's length.
 const FIRST_READ_BYTES: [u64; 2] = [512, 256 << 10];
 /// The sizes of plain Xet and Git LFS pointers.
 pub(super) const POINTER_BYTES: RangeInclusive<u64> = 114..=141;
@@ -142,7 +143,8 @@ impl Declarations {
         })
     }
 
-    /// The reads that show whether `files` are whole.
+    /// Returns the reads of file headers that are needed to detect truncated or otherwise damaged `files` (path and
+    /// size).
     pub fn headers(&mut self, files: &[(&str, u64)]) -> Vec<Read> {
         let [least, most] = FIRST_READ_BYTES;
         let header_bytes = |names: &BTreeSet<String>| {

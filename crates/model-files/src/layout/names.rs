@@ -38,7 +38,7 @@ const GRAPH_PREFIXES: [&str; 4] = [
 ];
 /// Directories in which publishers keep their own checkpoint beside the converted one.
 const ORIGINAL_DIRS: [&str; 2] = ["original", "metal"];
-/// Words in the names of weights that are of no use alone.
+/// Words that mark a file as a companion: weights that are useless without a main model.
 const COMPANIONS: [&str; 13] = [
     "adapter",
     "codec",

@@ -206,7 +206,7 @@ fn is_usual_component(dir: &str) -> bool {
 /// Why an engine could not load a model from `files` (path and size) alone. `declared` has their documents, as far as
 /// they could be read. `commit` has the files that they were taken from, and is empty if those are not known.
 ///
-/// What the commit itself lacks is not missing.
+/// A part that the whole commit lacks too is not reported.
 pub fn missing_part(
     files: &[(&str, u64)],
     commit: &[(&str, u64)],

@@ -182,7 +182,8 @@ impl Weights {
         self.quantization.as_deref().unwrap_or(DEFAULT_QUANTIZATION)
     }
 
-    /// Fails if the format was named, and the model has at most a companion in it.
+    /// Fails if the user named a format in which the source has no main weights. Companions, such as a projector, do
+    /// not count.
     fn check_format<'a>(&self, models: impl Iterator<Item = &'a Alternative>) -> Result<(), Error> {
         let formats = BTreeSet::from_iter(models.map(|it| it.name.format));
         match self.format {

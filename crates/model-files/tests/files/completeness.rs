@@ -4,7 +4,7 @@ use super::*;
 use serde_json::json;
 
 #[test]
-fn an_incomplete_model_is_reported() {
+fn listing_warns_of_missing_shards_lfs_pointers_and_partial_downloads() {
     let dir = directory(&[
         "t/m-00001-of-00002.bin",
         "v.data-00000-of-00001",
@@ -328,7 +328,7 @@ fn declared_components_need_weights_unless_they_are_excluded() {
 }
 
 #[test]
-fn files_beyond_the_limit_are_named_as_unchecked() {
+fn warning_names_the_unchecked_files_when_a_model_has_over_1024_weight_files() {
     let dir = directory(&[]);
     (0..1025).for_each(|n| fs::write(dir.path().join(format!("{n:04}.pt")), [0; 9]).unwrap());
     assert_warns(&list(&dir, "", "").unwrap(), "files_unchecked", r#""1024.pt""#);

@@ -60,7 +60,7 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
 
     #[test]
-    fn only_an_open_socket_has_an_owner() {
+    fn owner_of_the_peer_socket_is_found_only_until_the_peer_closes_it() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let local = listener.local_addr().unwrap();
         let caller = TcpStream::connect(local).unwrap();

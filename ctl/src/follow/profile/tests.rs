@@ -112,7 +112,7 @@ fn change_of_tensors_config_or_tokenizer_needs_a_restart() {
 }
 
 #[test]
-fn a_trainer_may_drop_an_unused_draft_head_and_rewrite_token_ids() {
+fn dropping_a_draft_head_needs_a_restart_only_if_the_engine_uses_it() {
     let tensor = |start: u64| json!({"dtype": "BF16", "shape": [2], "data_offsets": [start, 8]});
     let ends = || ("/generation_config.json/eos_token_id", json!([1, 2]));
     let config = |config| ("/config.json", config);
@@ -158,7 +158,7 @@ fn version_without_a_tokenizer_does_not_hide_a_tokenizer_change_in_the_next() {
 }
 
 #[test]
-fn transformers_5_may_rearrange_the_settings_of_qwen_and_gemma() {
+fn config_rearranged_by_transformers_5_needs_no_restart_unless_a_value_changes() {
     let written = |release: &str, config: &str| {
         let mut config = parse(config.as_bytes());
         config["transformers_version"] = release.into();

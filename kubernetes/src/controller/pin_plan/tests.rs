@@ -222,7 +222,7 @@ fn pin_that_the_masters_lost_is_recreated_with_its_commit() {
 }
 
 #[test]
-fn every_kept_version_is_listed_while_its_source_is_allowed() {
+fn pin_status_lists_retained_versions_only_while_their_sources_are_allowed() {
     let (pin, mut actual) = updating();
     let pin = update(pin, &mut actual, "hf://org/newest", "3");
     let listed = |actual: &PinDetails, rule: &str| {
@@ -290,7 +290,7 @@ fn max_reloading_is_sent_until_the_masters_have_it() {
 }
 
 #[test]
-fn pin_restored_from_a_backup_is_confirmed_without_resolving_its_source_unless_held() {
+fn controller_confirms_a_pin_restored_from_a_backup_unless_its_spec_sets_hold() {
     let (pin, mut actual) = updating();
     assert_eq!(plan(&pin, Some(&actual)), Ok(None));
     actual.rollout.unconfirmed = Some(Default::default());
@@ -421,7 +421,7 @@ fn engines_have_their_own_conditions_and_do_not_affect_ready() {
 }
 
 #[test]
-fn volumes_get_the_last_good_version_while_nodes_symlink_to_it_and_it_is_allowed() {
+fn volumes_fall_back_to_the_good_version_with_the_nodes_if_its_source_is_allowed() {
     let (pin, mut actual) = updating();
     let good = actual.pin.current.model_ref.to_string();
     let bad = actual.pin.wanted().model_ref.to_string();
