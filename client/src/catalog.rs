@@ -70,7 +70,8 @@ pub(crate) struct Publisher {
     catalog: watch::Sender<Arc<NodeCatalog>>,
     /// See [`NodeCatalog::passed_over`].
     pub(crate) passed_over: watch::Sender<Vec<ModelRef>>,
-    /// What the node links for each pin that is unconfirmed after a restore of the masters.
+    /// The name of each pin that is unconfirmed after a restore of the masters, and the version that this node links
+    /// for it.
     pub(crate) unconfirmed_links: watch::Sender<Vec<(String, ModelRef)>>,
     sampler: Sampler,
     pub(crate) trees: Trees,

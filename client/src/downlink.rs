@@ -17,7 +17,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A sample lasts until [`SAMPLE_BYTES`] have arrived, within these bounds.
+/// The shortest and longest duration of one measurement of the link's rates. Within these bounds, a measurement ends
+/// once [`SAMPLE_BYTES`] have arrived.
 const SAMPLE_TIME: Range<Duration> = Duration::from_millis(250)..Duration::from_secs(1);
 const SAMPLE_BYTES: u64 = 3 << 20;
 /// How often a yielding transfer checks whether it may request again. Unused allowance accumulates for at most twice

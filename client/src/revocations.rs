@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn the_stored_format_is_frozen() {
+    fn stored_revocation_list_keeps_its_version_1_encoding() {
         let root = tempfile::tempdir().unwrap();
         std::fs::create_dir(root.path().join(".mooncake")).unwrap();
         let bytes = [&[10, 36, 10, 32][..], &[7; 32], &[16, 20, 24, 21]].concat();
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn starting_node_waits_for_the_list_while_masters_respond() {
+    async fn starting_node_waits_for_the_revocation_list_while_masters_respond() {
         let revocations = Revocations::load(tempfile::tempdir().unwrap().path(), None);
         revocations.freshness.send_replace(Freshness::NotRequested);
         let started = tokio::time::Instant::now();

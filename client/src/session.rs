@@ -179,7 +179,7 @@ impl Session {
         let _ = (&mut self.ended).await;
     }
 
-    /// Says goodbye and waits for the thread to end.
+    /// Tells the leader that this node is shutting down, and waits for the session's thread to end.
     pub(crate) async fn stop(mut self) {
         self.stop.cancel();
         self.ended().await;

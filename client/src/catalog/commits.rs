@@ -57,8 +57,9 @@ struct Part {
     has_external_data: bool,
 }
 
-/// Marks the versions that hold a commit's own name but are not the hub's commit. If a supposed subset has every path
-/// of such a version, that subset is really the hub's full listing, which found the name taken by a caller's manifest.
+/// Marks as displaced each version that is stored under a hub commit's id but is not that commit. This happens when a
+/// caller's manifest took the name first, so that the hub's full listing was stored as a subset. It is detected by a
+/// subset that has every path of the version with the commit's name.
 fn mark_displaced(store: &Store, catalog: &mut NodeCatalog) {
     let chosen = catalog
         .versions

@@ -7,11 +7,13 @@
 //! ROOT/.hub-cache/models--ORG--NAME/.mooncake                lists the entries that this node made
 //! ```
 //!
-//! The library replaces and deletes links and blobs, and some versions resolve every symbolic link first. Blobs are
-//! hard links, so that this never reaches a staged file. What the library downloaded itself is left alone.
+//! The library replaces and deletes links and blobs, and some of its versions resolve every symbolic link first. Blobs
+//! are hard links, so that the library never replaces or deletes a staged file. The node does not touch files that the
+//! library downloaded itself.
 //!
-//! The onnx library refuses external data that has a second hard link, so those blobs are symbolic links, as are all blobs
-//! on another filesystem. A file among the snapshots then makes the library's scan, and so its deletions, skip the repository.
+//! The onnx library refuses external data that has a second hard link, so those blobs are symbolic links, as are all
+//! blobs on another filesystem. The node then puts a plain file into `snapshots`. That makes the library's cache scan
+//! skip the repository, so the library deletes nothing in it.
 
 use super::links::{self, is_plain};
 use crate::{

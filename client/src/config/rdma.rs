@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn fabric_options_are_validated() {
+    fn invalid_partition_key_or_service_level_is_rejected() {
         let fabric = |flags| {
             parse(flags)
                 .map(|c| (c.service_level, c.pkey, c.strict_ordering))
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn default_memory_covers_the_default_depth() {
+    fn default_rdma_memory_fits_the_default_number_of_concurrent_reads_per_peer() {
         let bytes = |limit| memory(default_memory(limit)).unwrap();
         let device = [mooncake_rdma::fake::FakeDevice::new()];
         let node = mooncake_rdma::fake::start(&device, |c| c.memory_bytes = bytes(Memlock::Unlimited));
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_has_units_and_bounds() {
+    fn rdma_memory_flag_accepts_units_and_rejects_sizes_out_of_range() {
         assert_eq!(memory("128MiB"), Ok(128 << 20));
         assert_eq!(memory("16777216"), Ok(16 << 20));
         assert_eq!(memory("1gib"), Ok(1 << 30));

@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn two_slow_sources_are_not_mistaken_for_a_full_link() {
+    fn lower_ranks_resume_when_their_rate_never_drops_during_a_pause() {
         let mut allowance = Allowance::default();
         (0..=DRAIN_SAMPLES).for_each(|_| allowance.update(1.0, 1.0, Duration::from_secs(1)));
         assert_ne!(allowance.rate(), Some(0.0));

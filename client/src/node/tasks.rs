@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn stopping_drops_tasks_but_waits_for_those_that_drain() {
+    async fn shutdown_drops_ordinary_tasks_but_waits_for_tasks_that_stop_gracefully() {
         let mut tasks = Tasks::default();
         let (stop, (drained, mut has_drained)) = (tasks.stop.clone(), tokio::sync::oneshot::channel());
         tasks.spawn("endless", pending());

@@ -543,7 +543,7 @@ mod tests {
     use futures_util::StreamExt;
 
     #[tokio::test]
-    async fn heartbeats_are_sent_first_and_the_stream_ends_when_data_closes() {
+    async fn heartbeats_are_sent_before_other_queued_frames() {
         let (data, data_rx) = mpsc::channel(8);
         let (beats, beats_rx) = mpsc::channel(1);
         let mut stream = Outbound {
@@ -566,7 +566,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn hung_call_times_out_and_occupies_one_thread() {
+    async fn hung_store_call_times_out_and_occupies_one_thread() {
         let turn = Arc::new(Semaphore::new(1));
         let (answer, hangs) = std::sync::mpsc::channel::<u32>();
         let short = Duration::from_millis(20);
@@ -581,7 +581,7 @@ mod tests {
     }
 
     #[test]
-    fn refusal_is_found_in_nested_errors() {
+    fn handshake_refusal_is_found_in_nested_errors() {
         let hello = HelloError::Refused {
             code: "wrong_secret".into(),
             message: "m".into(),

@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_keep_order_and_size() {
+    fn inventory_is_split_into_ordered_batches_within_the_byte_limit() {
         let items: Vec<_> = (0..1000).map(|n| holding(&"x".repeat(n % 200), 1)).collect();
         let frames = batches(items.clone(), 4096);
         assert!(frames.len() > 10);

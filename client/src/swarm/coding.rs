@@ -29,7 +29,8 @@ use std::{
 
 /// The minimum memory of the encoder pool and of the decoder pool: one block of the largest size each.
 const MIN_POOL_BYTES: usize = *BLOCK_SIZE_RANGE.end() as usize;
-/// A relay forwards most blocks within seconds, so a larger cache would hold nothing useful.
+/// The size limit of the cache of encoded blocks. A relay forwards most blocks within seconds, so a larger cache would
+/// hold nothing useful.
 const MAX_CACHE_BYTES: usize = 256 << 20;
 /// A delta is small if its size is at most this share of its block's. While deltas are small, the seed sends each block
 /// separately to the nodes with the base and to those without it, because an extra delta from the seed costs less than

@@ -310,7 +310,7 @@ impl Fetch {
                     permit = Some(got);
                     waiting = None;
                 }
-                // Only wakes the loop.
+                // The tick only wakes the loop, which runs the periodic checks at its start.
                 _ = tick.tick(), if !self.chooser.whole() || !self.resumed.is_empty() => {}
                 _ = slow_tick.tick() => self.slow_tick()?,
             }

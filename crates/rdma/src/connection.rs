@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_must_end_in_order_and_are_limited_to_the_depth() {
+    fn rdma_read_that_completes_out_of_order_is_rejected() {
         let now = Instant::now();
         let mut reads = Reads::new(2);
         assert_eq!((reads.next_number(), reads.deadline()), (1, None));
@@ -320,7 +320,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "a read beyond 1")]
-    fn starting_more_reads_than_the_depth_panics() {
+    fn starting_a_read_beyond_the_concurrency_limit_panics() {
         let mut reads = Reads::new(1);
         reads.begin(Instant::now(), ());
         reads.begin(Instant::now(), ());

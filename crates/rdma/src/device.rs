@@ -527,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn check_accepts_positive_and_negative_error_numbers() {
+    fn positive_and_negative_verbs_return_codes_become_io_errors() {
         check(0).unwrap();
         assert_eq!(
             check(libc::ENOMEM).unwrap_err().kind(),

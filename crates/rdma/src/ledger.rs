@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn longest_idle_pieces_are_evicted_to_fit_a_new_one() {
+    fn longest_idle_buffers_are_evicted_to_fit_a_new_buffer() {
         let mut ledger = Ledger::new(100);
         for name in 1..=3 {
             new(&mut ledger, 1, 30, name);
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_allocation_and_discarded_piece_release_their_bytes() {
+    fn failed_allocation_and_discarded_buffer_release_their_bytes() {
         let mut ledger = Ledger::<u8, u32>::new(100);
         assert!(ledger.lend(&1, 100).found.is_none());
         ledger.failed(100);

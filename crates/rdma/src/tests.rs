@@ -171,7 +171,7 @@ async fn memory_that_a_card_may_still_write_is_never_lent_again() {
 
 /// Deregistering memory hangs here. That must block the keeper thread, not the thread that drops the lease.
 #[tokio::test]
-async fn connections_are_refused_while_the_keeper_thread_hangs() {
+async fn connections_are_refused_while_a_driver_call_blocks_the_device_scan_thread() {
     let device = FakeDevice::new();
     let node = device.start();
     let (_reader, server) = connect(&node, &node);

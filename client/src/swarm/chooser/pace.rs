@@ -16,8 +16,8 @@ const PROBE_US: u64 = 10_000_000;
 const MEASURE_BLOCKS: f64 = 4.0;
 const MEASURE_MIN_US: u64 = 5_000;
 const MEASURE_US: u64 = 100_000;
-/// Allowance for task scheduling at both ends. Without it, the window of a low-latency path would drain whenever a task
-/// waits for a core.
+/// The latency, in microseconds, that is added for task scheduling at both ends. Without it, the window of a
+/// low-latency path would drain whenever a task waits for a core.
 const HOPS_US: f64 = 5_000.0;
 /// Weight of the newest sample in the smoothed latency.
 const SMOOTHING: f64 = 0.2;

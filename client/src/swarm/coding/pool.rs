@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn spare_reservations_leave_enough_memory_for_the_largest_block() {
+    fn encoding_ahead_leaves_enough_memory_for_the_largest_block() {
         assert!(Pool::<()>::new(MIN_POOL_BYTES).reserve_spare(1).is_none());
         let pool = Pool::<()>::new(4 * MIN_POOL_BYTES);
         let early = Vec::from_iter(std::iter::from_fn(|| pool.reserve_spare(1 << 20)));

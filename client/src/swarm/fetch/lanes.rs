@@ -272,7 +272,7 @@ mod tests {
     };
 
     #[tokio::test]
-    async fn block_received_on_a_lane_is_kept_after_the_primary_connection_closes() {
+    async fn block_received_on_an_extra_connection_is_kept_after_the_primary_connection_closes() {
         let (manifest, bytes, _) = model_of(1);
         let (holder, node) = (
             Node::start("a", &manifest).await,

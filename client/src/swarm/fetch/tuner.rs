@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn releases_connections_when_one_fills_the_link_or_the_transfer_stalls() {
+    fn extra_connections_close_when_a_single_flow_fills_the_link_or_the_transfer_stalls() {
         for later in [1, 0] {
             let counts = simulate(1, true, |tick| if tick < 100 { 8 } else { later });
             assert!(

@@ -165,7 +165,7 @@ mod tests {
         assert!(second.as_mut().now_or_never().is_none());
         assert!(third.as_mut().now_or_never().is_none());
         assert!(fourth.as_mut().now_or_never().is_none());
-        // One gives up while it waits, and one after it was granted the slot.
+        // One waiter gives up while it is queued, and another after it was granted the slot.
         drop(second);
         drop(first);
         drop(third);

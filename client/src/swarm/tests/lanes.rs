@@ -44,7 +44,7 @@ async fn proxy(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn throttled_flow_opens_lanes_and_survives_their_loss() {
+async fn throttled_fetch_opens_extra_connections_and_completes_even_if_they_are_cut() {
     let (m, bytes, seal) = model_of(200);
     let a = Node::start("a", &m).await;
     a.fill(&bytes, a.all());

@@ -182,7 +182,7 @@ async fn fetch_of_an_empty_model_needs_no_peers_and_finishes_once_the_root_diges
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn short_blocks_arrive_once_and_an_unreadable_one_delays_no_other() {
+async fn unreadable_small_file_does_not_hold_up_the_other_small_files() {
     let names: Vec<_> = (0..400).map(|i| format!("f{i}")).collect();
     let m = manifest(&Vec::from_iter(
         names.iter().map(String::as_str).zip((8..).step_by(97)),

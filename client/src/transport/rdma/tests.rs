@@ -211,7 +211,7 @@ fn endpoints_round_trip_and_invalid_fields_are_rejected() {
 }
 
 #[test]
-fn failure_is_counted_and_starts_a_back_off_in_one_direction_only() {
+fn rdma_failure_while_fetching_pauses_rdma_for_fetching_but_not_for_serving() {
     let fabric = without_device();
     let until = fabric.failed("b:1", "no reply", Duration::ZERO, true);
     assert!(until > Instant::now());

@@ -189,7 +189,7 @@ async fn receive_times_out_when_sender_is_too_slow() {
 }
 
 #[tokio::test]
-async fn short_message_wakes_a_reader_that_has_caught_up() {
+async fn one_byte_control_message_wakes_a_waiting_reader_after_a_large_block() {
     const LEN: u32 = 4 << 20;
     let (a, b) = pair().await;
     let (mut sender, mut receiver) = (a.sender, b.receiver);
@@ -266,7 +266,7 @@ fn receiver(reader: Reader) -> TcpReceiver {
 }
 
 #[tokio::test]
-async fn blocks_around_the_sizes_of_records_and_pieces_arrive_over_tls() {
+async fn blocks_arrive_intact_at_tls_record_and_send_buffer_size_boundaries() {
     let bytes = Vec::from_iter((0..4 << 20).map(|i| (i % 251) as u8));
     let (source, (dialed, accepted)) = (file(&bytes), streams(Mode::Require).await);
     let ((reader, _write), (_read, write)) = (split(dialed), split(accepted));

@@ -39,7 +39,7 @@ async fn slabs_are_registered_once_per_device_and_freed_when_a_device_is_removed
 }
 
 #[tokio::test]
-async fn slabs_are_not_shared_beyond_the_locked_memory_limit() {
+async fn devices_do_not_share_buffers_if_that_would_exceed_the_locked_memory_limit() {
     static LIMITED: Host = Host {
         memlock: || Memlock::Bytes(20 << 20),
         ..fake::UNLIMITED

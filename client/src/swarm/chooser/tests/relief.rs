@@ -51,7 +51,7 @@ fn fetch(blocks: u32, peers: &[(std::ops::Range<u32>, u64)], down_us: u64) -> Fe
 }
 
 #[test]
-fn idle_seed_assists_when_relay_is_slow() {
+fn blocks_are_fetched_from_an_idle_seed_when_the_other_peer_is_slow() {
     const BLOCKS: u32 = 4000;
     let alone = u64::from(BLOCKS) * 2_000;
     // The relay has most of the blocks, and is 10, 100 or 1,000 times slower than the seed. The slowest case gets a

@@ -158,7 +158,7 @@ async fn rails_that_fail_during_set_up_are_left_out() {
 }
 
 #[tokio::test]
-async fn stuck_rail_delays_no_other_and_its_removal_fails_only_one_connection() {
+async fn blocks_keep_arriving_on_one_rail_while_reads_on_another_hang() {
     let (a, b) = (Host::on(&[0, 1]), Host::on(&[0, 1]));
     let (mut fetches, mut serves) = a.dial(&b).await.unwrap();
     a.devices[0].swallow_reads(true);
@@ -191,7 +191,7 @@ async fn the_fastest_ports_are_offered_when_there_are_too_many() {
 }
 
 #[tokio::test]
-async fn a_port_beyond_the_limit_is_offered_after_a_failure() {
+async fn slowest_of_seventeen_ports_is_offered_after_a_failed_connection() {
     let (a, b) = (
         Host::with_front_end(&Vec::from_iter(0..16)),
         Host::new([front_end()]),
@@ -275,7 +275,7 @@ async fn either_end_can_require_a_global_route_header() {
 }
 
 #[tokio::test]
-async fn one_offered_port_gets_one_rail_and_too_many_are_refused() {
+async fn server_accepts_an_offer_of_one_port_and_refuses_an_offer_of_seventeen() {
     let host = Host::new([Card::default(), Card::default()]);
     let mut offered = pb::RdmaSetUp {
         endpoint: Some(offer()),
