@@ -252,7 +252,7 @@ async fn replace(
     let added = add(api, rpc_address, None).await?;
     if added.id == old {
         return Err(Failure::Usage(format!(
-            "at {rpc_address} answers master {old} itself: name the address of the new master"
+            "{rpc_address} belongs to master {old}, which is to be replaced. Pass the new master's address"
         )));
     }
     step(&added);
@@ -279,7 +279,8 @@ fn check_replaced(members: &[MemberView], old: u64, rpc_address: &str) -> Result
     let ids: Vec<_> = members.iter().map(|member| member.id.to_string()).collect();
     Err(Failure::Usage(format!(
         "master {old} is no member of this cluster (members: {}), and no voter is at {rpc_address}: there is nothing to \
-         replace, and nothing was changed. Only to add a master: mooncakectl cluster add {rpc_address} --promote",
+         replace, and nothing was changed. To add a master without removing one, run \
+         `mooncakectl cluster add {rpc_address} --promote`",
         ids.join(", ")
     )))
 }
@@ -305,7 +306,7 @@ async fn save(api: &Api, path: &Path, stale: bool) -> Result<BackupInfo, Failure
     }
     let name = path
         .file_name()
-        .ok_or_else(|| Failure::Usage(format!("{} is no file name", path.display())))?;
+        .ok_or_else(|| Failure::Usage(format!("{} is not a file name", path.display())))?;
     let directory = match path.parent() {
         Some(directory) if !directory.as_os_str().is_empty() => directory,
         _ => Path::new("."),
@@ -324,7 +325,7 @@ async fn save(api: &Api, path: &Path, stale: bool) -> Result<BackupInfo, Failure
     drop(file);
     // Verify the file on disk rather than the bytes in memory.
     let info = check(&partial.0).map_err(|failure| {
-        Failure::Unreachable(format!("the backup that arrived is not whole: {failure}"))
+        Failure::Unreachable(format!("the downloaded backup failed verification: {failure}"))
     })?;
     std::fs::rename(&partial.0, path).map_err(cannot)?;
     File::open(directory)

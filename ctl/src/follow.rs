@@ -198,7 +198,7 @@ pub(crate) async fn run(cli: &Globals, Command::Follow(args): &Command) -> Resul
         });
         // Finish a server's reload, because exiting now could leave it paused. An `--exec` command is simply killed.
         if is_server && was_loading {
-            note("finishing the reload first. Another signal stops now");
+            note("finishing the reload first. Send another signal to exit immediately");
             tokio::select! {
                 _ = is_reloading.wait_for(|is_reloading| !is_reloading) => {}
                 _ = signals.next() => return None,

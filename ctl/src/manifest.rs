@@ -197,7 +197,7 @@ pub(crate) fn hash(
     let after = fs::metadata(&found.real).map_err(cannot)?;
     if read != found.size_bytes || version(&before) != version(&after) || after.len() != read {
         return Err(Failure::usage(format!(
-            "{} changed while it was hashed: let nobody write to the folder, then try again",
+            "{} changed while it was hashed: stop all writes to the directory, then try again",
             found.real.display()
         )));
     }

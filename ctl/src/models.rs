@@ -129,7 +129,8 @@ fn warn_of_holds(plan: &ModelDeleted) {
     for Hold { kind, detail } in &plan.kept_by {
         note(match kind {
             HoldKind::InUse => format!(
-                "warning: this version is {detail}. An engine there could not read it again, or restart"
+                "warning: this version is {detail}. After the deletion, an engine there cannot reread it \
+                 or restart with it"
             ),
             HoldKind::Link => format!(
                 "warning: this version has {detail}. The link is then missing until the pin's current version is there"

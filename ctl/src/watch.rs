@@ -117,14 +117,14 @@ async fn poll(api: &Api, mut latest: JobDetails, format: Format) -> Result<JobDe
             Err(Failure::Unreachable(why)) => {
                 let since = *silent_since.get_or_insert_with(|| {
                     meter.note(&format!(
-                        "no master answers; transfers go on without them, still trying for {MAX_OUTAGE:?}"
+                        "no master responds, but transfers continue. Retrying for up to {MAX_OUTAGE:?}"
                     ));
                     Instant::now()
                 });
                 if since.elapsed() >= MAX_OUTAGE {
                     let hint = format!("mooncakectl jobs watch {id}");
                     return Err(Failure::Unreachable(format!(
-                        "lost sight of job {id}: {why}\nGo on with: {hint}"
+                        "cannot watch job {id} any longer: {why}\nTo resume, run: {hint}"
                     )));
                 }
             }

@@ -324,12 +324,12 @@ impl Endpoint {
                     bytes.extend_from_slice(&chunk)
                 }
                 Ok(Some(_)) => {
-                    return Attempt::Retry(format!("its answer is above {MAX_RESPONSE_BYTES} bytes"), None);
+                    return Attempt::Retry(format!("its response exceeds {MAX_RESPONSE_BYTES} bytes"), None);
                 }
                 Ok(None) => break,
                 Err(e) => {
                     return Attempt::Retry(
-                        format!("its answer broke off: {}", chain(&e.without_url())),
+                        format!("its response broke off: {}", chain(&e.without_url())),
                         None,
                     );
                 }
@@ -346,7 +346,7 @@ impl Endpoint {
         timeout: Duration,
         take: &mut impl FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<Attempt<()>, E> {
-        let late = || Attempt::Retry(format!("nothing came for {} s", timeout.as_secs()), None);
+        let late = || Attempt::Retry(format!("no data arrived for {} s", timeout.as_secs()), None);
         let request = self
             .client
             .get(self.url(path))
@@ -376,9 +376,10 @@ impl Endpoint {
                     continue;
                 }
                 Ok(Ok(None)) => Attempt::Success(()),
-                Ok(Err(e)) => {
-                    Attempt::Retry(format!("its answer broke off: {}", chain(&e.without_url())), None)
-                }
+                Ok(Err(e)) => Attempt::Retry(
+                    format!("its response broke off: {}", chain(&e.without_url())),
+                    None,
+                ),
                 Err(_) => late(),
             });
         }
@@ -390,7 +391,7 @@ fn classify<T: DeserializeOwned>(status: StatusCode, body: &[u8], after: Option<
         return match serde_json::from_slice(body) {
             Ok(answer) => Attempt::Success(answer),
             Err(e) => Attempt::Retry(
-                format!("answered {status}, but not as this API does ({e}): is it a master?"),
+                format!("responded {status} with an unexpected body ({e}): is it a master?"),
                 None,
             ),
         };
@@ -405,16 +406,16 @@ fn classify<T: DeserializeOwned>(status: StatusCode, body: &[u8], after: Option<
         // Also retry if the outcome is unknown, because every request is safe to repeat.
         _ if elsewhere || code == Some(ProblemCode::OutcomeUnknown) => {
             let detail = problem.map_or_default(|p| format!(": {}", p.detail));
-            Attempt::Retry(format!("answered {status}{detail}"), after)
+            Attempt::Retry(format!("responded {status}{detail}"), after)
         }
         Some(problem) => Attempt::Refused(Error::Refused(Box::new(problem))),
         None => match detail_of(body) {
             // A newer master may have codes that this program does not know.
             Some(detail) => {
-                Attempt::Refused(Error::invalid(format!("the master answered {status}: {detail}")))
+                Attempt::Refused(Error::invalid(format!("the master responded {status}: {detail}")))
             }
             None => Attempt::Retry(
-                format!("answered {status}, but not as this API does: is it a master?"),
+                format!("responded {status} with an unexpected body: is it a master?"),
                 None,
             ),
         },

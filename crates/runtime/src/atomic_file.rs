@@ -10,7 +10,7 @@ use std::{
 /// Atomically replaces the file at `path` with `text`. The file gets exactly `mode`; without one, the umask applies.
 pub fn write(path: &Path, text: &str, mode: Option<u32>) -> Result<(), String> {
     let dir = path.file_name().and(path.parent());
-    let dir = dir.ok_or_else(|| format!("{} is no file name", path.display()))?;
+    let dir = dir.ok_or_else(|| format!("{} is not a file name", path.display()))?;
     let write = || -> io::Result<()> {
         let permissions = Permissions::from_mode(mode.unwrap_or(0o666));
         let mut file = tempfile::Builder::new()

@@ -15,7 +15,9 @@ pub(super) fn expiry(survey: &Survey, check: &mut Check) {
     if unconfirmed > 0 {
         check.warn(
             "tokens_unconfirmed",
-            format!("{unconfirmed} of the tokens were restored from a backup, and open nothing yet"),
+            format!(
+                "{unconfirmed} of the tokens were restored from a backup, and do not work until confirmed"
+            ),
             "Revoke those that were revoked after the backup, then run `mooncakectl token confirm`",
         );
     }

@@ -313,7 +313,7 @@ fn pick_nodes(
     // Without a second target, the leader would choose a node for the second copy itself, even a full one.
     if picked.iter().all(|node| node == seed) && others.count() > 0 {
         return Err(format!(
-            "the job needs a node beside {seed} that has {} free. Name one with --to",
+            "the job needs a node besides {seed} that has {} free. Name one with --to",
             bytes(needed)
         ));
     }

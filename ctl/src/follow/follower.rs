@@ -615,7 +615,9 @@ impl<'a> Follower<'a> {
                     of its adapters at a time. Start it with VLLM_SERVER_DEV_MODE=1 and a --max-cpu-loras that fits them".into();
             }
             if reload.needs_resume() {
-                return Err("the engine has it, but is still paused, because it does not resume".into());
+                return Err(
+                    "the engine has loaded the version, but could not be resumed and is still paused".into(),
+                );
             }
             wanted.print(self.as_json);
             return Ok(());

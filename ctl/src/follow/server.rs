@@ -426,7 +426,7 @@ impl Server {
                     let has = cut(seen.path.as_deref().unwrap_or("nothing"));
                     Err(Fault::new(
                         FaultKind::Failed,
-                        format!("the engine accepted it, but says that it has {has:?}"),
+                        format!("the engine accepted the load, but says that it has {has:?}"),
                     ))
                 }
                 Err(fault) => Err(fault),

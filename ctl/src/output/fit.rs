@@ -17,7 +17,10 @@ pub(crate) fn fit_lines(fit: Option<&Fit>) -> String {
         text += &line("lacking", shortages(fit));
     }
     if !fit.unknown_nodes.is_empty() {
-        text += &line("unknown", format!("no answer from {}", names(&fit.unknown_nodes)));
+        text += &line(
+            "unknown",
+            format!("no response from {}", names(&fit.unknown_nodes)),
+        );
     }
     for eviction in &fit.evictions {
         let model = eviction

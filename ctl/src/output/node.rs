@@ -55,7 +55,7 @@ pub(crate) fn node_list(list: &NodeList) -> String {
         ]);
     }
     if list.nodes.is_empty() {
-        return "no nodes: start mooncake_client on some".into();
+        return "no nodes: start mooncake_client on each machine that needs models".into();
     }
     render(t) + &transport_problems(list)
 }

@@ -305,7 +305,7 @@ async fn prunable(api: &Api, name: &str) -> Result<Option<PinView>, Failure> {
     };
     if details.team == Some(PinTeam::Shared) {
         note(format!(
-            "pin {name} is not pruned, because a token with other models created it"
+            "pin {name} is not pruned, because a token with a different model scope created it"
         ));
     }
     Ok(details

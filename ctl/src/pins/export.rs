@@ -142,7 +142,8 @@ fn gaps(details: &PinDetails, request: &VersionRequest) -> Vec<&'static str> {
             "names a staged version, whose source is unknown. The file creates it only on a cluster that has that version",
         ),
         _ => details.request.is_none().then_some(
-            "has no whole request stored, so options may be missing. Update it with its source and options to store them",
+            "has only part of its original request stored, so options may be missing. Update it with its source and \
+             options to store them",
         ),
     };
     let others = [

@@ -136,7 +136,7 @@ pub(super) fn check_unchanged(file: &LocalFile) -> Result<(), Failure> {
     match (now.len(), now.modified().ok()) == (file.size_bytes, file.modified) {
         true => Ok(()),
         false => Err(Failure::usage(format!(
-            "{} changed during the push. Let nobody write to the directory, then push it again",
+            "{} changed during the push. Stop all writes to the directory, then push it again",
             file.real.display()
         ))),
     }

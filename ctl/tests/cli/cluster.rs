@@ -148,7 +148,7 @@ async fn backup_gets_its_final_name_only_when_complete() {
     }] {
         let fake = Fake::start(move |_| bad.clone().into_response()).await;
         let output = ctl(&[&fake.url], &["cluster", "snapshot", "save", &file]).await;
-        exits(&output, 3, &["not whole"]);
+        exits(&output, 3, &["failed verification"]);
         assert_eq!(std::fs::read_to_string(&file).unwrap(), "the last one");
         assert_eq!(
             std::fs::read_dir(dir.path()).unwrap().count(),

@@ -249,7 +249,11 @@ async fn remove(ctx: Context, masters: Arc<Masters>, name: String) -> anyhow::Re
                 let text = format!(
                     "The deleted Node had the only copy in service of these models. Pins download theirs again: {models}"
                 );
-                tracing::warn!(node = id, models, "a deleted Node had only copies");
+                tracing::warn!(
+                    node = id,
+                    models,
+                    "a deleted Node had the only copy of some models"
+                );
                 ctx.event(&reference(name), EventType::Warning, "OnlyCopyLost", &text)
                     .await;
             }

@@ -52,7 +52,7 @@ impl Mounts {
             .filter(|target| target.dir.join(MOUNT_DIR) == Path::new(path))
             .ok_or_else(|| {
                 format!(
-                    "{path:?} is no volume below {:?}. Correct the chart's csi.kubeletDir",
+                    "{path:?} is not a volume path below {:?}. Correct the chart's csi.kubeletDir",
                     self.pods
                 )
             })

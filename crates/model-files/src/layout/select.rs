@@ -60,7 +60,7 @@ impl FromStr for Weights {
                 .is_some_and(|q| name != "gguf" || !is_word(q))
         {
             return Err(format!(
-                "{:?} is no format of weights. Use auto, gguf:QUANTIZATION such as gguf:Q4_K_M, or one of {}",
+                "{:?} is not a weights format. Use auto, gguf:QUANTIZATION such as gguf:Q4_K_M, or one of {}",
                 cut(text),
                 names.join(", ")
             ));
