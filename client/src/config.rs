@@ -299,12 +299,13 @@ impl Flags {
         let http_listen = listen_address("--http-address", &self.http_address)?;
         if data_listen == http_listen && data_listen.port() != 0 {
             return Err(format!(
-                "--data-address and --http-address are both {data_listen}: give them two ports"
+                "--data-address and --http-address are both {data_listen}: use a different port for each"
             ));
         }
         let advertise = match advertise {
             None if data_listen.ip().is_unspecified() => Some(node_id.clone().ok_or_else(|| {
-                format!("other nodes cannot dial {data_listen}: say how they reach this one with --advertise-address HOST:PORT")
+                format!("other nodes cannot dial {data_listen}: set --advertise-address HOST:PORT to an address that \
+                    they can reach")
             })?),
             other => other,
         };

@@ -161,7 +161,7 @@ impl Http {
             .fallback(async move || {
                 problem(
                     ProblemCode::NotFound,
-                    format!("the client serves {paths}; jobs are at the masters"),
+                    format!("the client serves {paths}; send job requests to a master"),
                 )
             })
             .method_not_allowed_fallback(async || {
@@ -548,7 +548,7 @@ async fn object(
     let Some(local_copy) = http.store.find(&model) else {
         return problem(
             ProblemCode::ModelNotFound,
-            format!("this node holds nothing of {model}"),
+            format!("this node has no copy of {model}"),
         );
     };
     let Ok(permit) = http.limits.objects.clone().try_acquire_owned() else {

@@ -100,7 +100,8 @@ impl Node {
             }
         };
         tokio::select! {
-            () = session => anyhow::anyhow!("the session's thread ended by itself; the log has the reason"),
+            () = session => anyhow::anyhow!("the thread for the session with the leader exited unexpectedly; the log \
+                has the reason"),
             error = self.tasks.failed() => error,
         }
     }
@@ -121,7 +122,7 @@ impl Node {
                 .is_err()
         {
             tracing::warn!(
-                "the session did not end within {} s: leaving it",
+                "the session did not end within {} s; continuing the shutdown",
                 SESSION_STOP_TIMEOUT.as_secs()
             );
         }
@@ -131,7 +132,7 @@ impl Node {
             .is_err()
         {
             tracing::warn!(
-                "tasks did not stop within {} s: leaving them",
+                "tasks did not stop within {} s; continuing the shutdown",
                 STOP_TIMEOUT.as_secs()
             );
         }
@@ -139,7 +140,10 @@ impl Node {
         let flush = tokio::task::spawn_blocking(move || {
             for copy in store.holdings().iter().filter_map(|h| store.find(&h.model)) {
                 if let Err(error) = copy.flush() {
-                    tracing::warn!(model = %copy.model(), %error, "not everything verified could be journaled");
+                    tracing::warn!(
+                        model = %copy.model(), %error,
+                        "cannot journal all verified blocks; some may be fetched again after a restart"
+                    );
                 }
             }
         });
@@ -149,7 +153,7 @@ impl Node {
             .is_err()
         {
             tracing::warn!(
-                "the ports did not close within {} s: leaving them",
+                "the ports did not close within {} s; continuing the shutdown",
                 STOP_TIMEOUT.as_secs()
             );
         }

@@ -73,7 +73,7 @@ pub fn main() -> ExitCode {
         Err(e) => return failed(&anyhow::anyhow!("cannot start the runtime: {e}")),
     };
     let ended: anyhow::Result<!> = runtime.block_on(async {
-        let mut signals = Signals::new().context("cannot wait for signals")?;
+        let mut signals = Signals::new().context("cannot install the signal handlers")?;
         let tls = config.tls().cloned();
         process::reload_on_hangup(move || mooncake_runtime::tls::reload(tls.as_ref()))?;
         let mut node = Node::new(config).await?;
@@ -88,7 +88,7 @@ pub fn main() -> ExitCode {
             _ = signals.next() => false,
         };
         if !stopped {
-            tracing::warn!("a second signal: stopping at once; what was journaled is kept");
+            tracing::warn!("received a second signal; exiting immediately. Journaled blocks are kept");
         }
         // Exit without dropping the node: dropping the store waits for its threads, which a hung disk blocks.
         end(fault)

@@ -363,7 +363,10 @@ impl Log {
         }
         if self.news(address, &format!("{code}: {message}")) {
             let advice = advice(code);
-            tracing::error!(node = %self.node_id, %address, %code, "the master refuses this node: {message}{advice}; trying again meanwhile");
+            tracing::error!(
+                node = %self.node_id, %address, %code,
+                "the master refuses this node: {message}{advice}; retrying"
+            );
         } else {
             tracing::debug!(node = %self.node_id, %address, %code, "refused again");
         }
@@ -374,7 +377,7 @@ impl Log {
 fn advice(code: &str) -> &'static str {
     match code {
         "node_id_taken" => {
-            "; another client that is alive has this id: stop it, or give one of the two another --node-id"
+            "; another running client has this node id: stop it, or give one of the two another --node-id"
         }
         "unsupported" => "; upgrade mooncake_client or the masters",
         _ => "",

@@ -17,8 +17,11 @@ pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) async fn quiet(tracker: &TaskTracker, copy: &LocalCopy, within: Duration) {
     tracker.close();
     if tokio::time::timeout(within, tracker.wait()).await.is_err() {
-        tracing::warn!(model = %copy.model(), "disk operations of an ended transfer still go on: is the disk stuck?");
-        copy.abandon("disk operations of an ended transfer hang: look at the disk");
+        tracing::warn!(
+            model = %copy.model(),
+            "a transfer has ended, but its disk operations are still running: is the disk stuck?"
+        );
+        copy.abandon("disk operations of an ended transfer are stuck. Check the disk");
     }
 }
 
@@ -134,7 +137,7 @@ pub(crate) fn internal(what: &str) -> TaskFailure {
     TaskFailure::transient(
         Code::InternalError,
         format!(
-            "a fault in mooncake_client ended the task ({what}); its log has the details, please report it"
+            "a bug in mooncake_client ended the task ({what}); its log has the details, please report it"
         ),
     )
 }

@@ -77,7 +77,10 @@ impl Trees {
         self.remember(tree);
         let _ = fs::create_dir(&self.dir);
         if let Err(error) = durable::write(&path, KIND, &serde_json::to_vec(&**tree).expect("plain data")) {
-            tracing::warn!(%error, "cannot store the listing of a commit. After a restart it takes a master to list it");
+            tracing::warn!(
+                %error,
+                "cannot store the listing of a commit. After a restart, listing that commit will need a master"
+            );
         }
     }
 

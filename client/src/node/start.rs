@@ -451,7 +451,7 @@ async fn start_rdma(
     let started = tokio::task::spawn_blocking(move || Rdma::start(config));
     let rdma = started
         .await?
-        .context("cannot start the thread that looks after RDMA devices")?;
+        .context("cannot start the thread that monitors RDMA devices")?;
     let report = rdma.report();
     // TLS does not cover RDMA, so only the operator can choose to send weights that way.
     if has_tls && transport.is_none() {
@@ -462,9 +462,12 @@ async fn start_rdma(
     }
     match report.hindrance() {
         None if has_tls => {
-            tracing::warn!(rdma = %report, "blocks go by RDMA where they can, and TLS does not encrypt those")
+            tracing::warn!(
+                rdma = %report,
+                "using RDMA with peers that support it; TLS does not encrypt blocks sent by RDMA"
+            )
         }
-        None => tracing::info!(rdma = %report, "blocks go by RDMA to and from nodes that can"),
+        None => tracing::info!(rdma = %report, "using RDMA with peers that support it"),
         Some(_) if transport == Some(TransportChoice::Rdma) => {
             anyhow::bail!(
                 "--transport rdma, but RDMA cannot be used here: {report} (or give --transport auto)"

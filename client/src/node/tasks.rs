@@ -50,7 +50,7 @@ impl Tasks {
     /// Waits until a task ends, fails or panics. The error names it.
     pub(super) async fn failed(&mut self) -> anyhow::Error {
         let (id, cause) = match self.running.join_next_with_id().await {
-            Some(Ok((id, Ok(())))) => (id, anyhow!("it ended by itself")),
+            Some(Ok((id, Ok(())))) => (id, anyhow!("it exited unexpectedly")),
             Some(Ok((id, Err(error)))) => (id, error),
             Some(Err(panic)) => (panic.id(), panic.into()),
             None => std::future::pending().await,
@@ -83,7 +83,7 @@ mod tests {
 
         tasks.spawn_draining("port", async {});
         let error = format!("{:#}", tasks.failed().await);
-        assert_eq!(error, "the node's task 'port' failed: it ended by itself");
+        assert_eq!(error, "the node's task 'port' failed: it exited unexpectedly");
 
         tasks.spawn_fallible("watch", async { Err(anyhow!("the store is gone")) });
         let error = format!("{:#}", tasks.failed().await);

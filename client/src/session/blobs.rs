@@ -40,7 +40,7 @@ pub(crate) enum BlobError {
     #[error("a blob part is malformed: {0}")]
     Malformed(&'static str),
     /// The blob exceeds [`MAX_BLOBS_BYTES`].
-    #[error("a blob of more than {MAX_BLOBS_BYTES} bytes arrives")]
+    #[error("a blob exceeds the limit of {MAX_BLOBS_BYTES} bytes")]
     TooLarge,
     /// The reassembled blob does not match its digest.
     #[error("a blob does not match its digest {0}")]

@@ -129,7 +129,7 @@ pub(super) async fn run(
         ));
     };
     if data.send(node_frame(NodeBody::Register(register))).await.is_err() {
-        return unreachable("the stream ended before it began");
+        return unreachable("the stream to the master closed before the registration was sent");
     }
     let channel = tokio::select! {
         () = fixed.stop.cancelled() => return LinkEnd::Stopped,
@@ -190,12 +190,12 @@ pub(super) async fn run(
         }
         Some(Err(why)) => {
             return unreachable(format!(
-                "this node cannot note its master's recovery epoch: {why}"
+                "this node cannot store its master's recovery epoch: {why}"
             ));
         }
         None => {
             return unreachable(format!(
-                "this node's own store did not note its master's recovery epoch within {} s: is its disk stuck?",
+                "this node's own store did not save its master's recovery epoch within {} s: is its disk stuck?",
                 FACTS_TIMEOUT.as_secs()
             ));
         }
@@ -264,7 +264,7 @@ pub(super) async fn run(
             ended = &mut pump => {
                 return lost(match ended {
                     Ok(()) => "the stream to the master closed".into(),
-                    Err(e) => format!("a fault in mooncake_client ended this node's reports ({e}); please report it"),
+                    Err(e) => format!("a bug in mooncake_client stopped this node's reports ({e}); please report it"),
                 });
             }
             leader_address = &mut takeover => return redirected(pb::Redirect { leader_address }),
@@ -321,7 +321,7 @@ pub(super) async fn run(
             Some(MasterBody::Welcome(_)) => {}
             // A frame type from a newer master. It can be ignored, because the master learns the node's state from its
             // reports.
-            None => tracing::debug!("a frame that this version does not know"),
+            None => tracing::debug!("ignoring a frame type that this version does not know"),
         }
     }
 }
@@ -346,7 +346,7 @@ fn take_assignment(fixed: &Fixed, blobs: &mut Blobs, mut order: pb::Order) -> Re
         }
         Err(e @ OrderError::MissingBlob) => {
             let model = model.map(|m| m.to_string()).unwrap_or_default();
-            Err(format!("an order for {model} cannot be read: {e}"))
+            Err(format!("cannot read the task assignment for {model}: {e}"))
         }
         Err(e @ OrderError::Malformed(_)) => {
             // Do not reconnect, because a new session would resend the same frame.
@@ -366,7 +366,7 @@ fn lost(why: String) -> LinkEnd {
 fn confused(why: &str) -> LinkEnd {
     LinkEnd::Ended(
         Ended::Unreachable,
-        format!("the master's frames make no sense: {why}"),
+        format!("the master sent invalid frames: {why}"),
     )
 }
 
@@ -451,7 +451,7 @@ async fn heart(
 async fn goodbye(data: mpsc::Sender<pb::NodeFrame>, inbound: &mut tonic::Streaming<pb::MasterFrame>) {
     let farewell = async {
         let bye = pb::Goodbye {
-            reason: "the process stops".into(),
+            reason: "the process is shutting down".into(),
         };
         let _ = data.send(node_frame(NodeBody::Goodbye(bye))).await;
         drop(data);

@@ -100,7 +100,7 @@ impl Masters {
             _ if is_new && found.member_disk_ids.is_empty() => {}
             _ if expects_members || (!is_new && !self.is_redirected && self.has_working_cluster().await) => {
                 return Err(Status::unavailable(
-                    "it is no member of this node's cluster, whose masters are tried first",
+                    "it is not a member of this node's cluster, whose masters are tried first",
                 ));
             }
             Relation::Foreign if is_new => {

@@ -711,7 +711,10 @@ impl Fetch {
 
     fn slow_tick(&mut self) -> Result<(), TaskFailure> {
         if let Some(why) = self.copy.closed() {
-            let message = format!("transfer of {}: its staging is closed: {why}", self.copy.model());
+            let message = format!(
+                "transfer of {}: the local copy was closed: {why}",
+                self.copy.model()
+            );
             return Err(TaskFailure::transient(Code::StagingClosed, message));
         }
         self.note_obstacle();

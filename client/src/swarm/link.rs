@@ -529,7 +529,9 @@ impl Shared {
         let to = {
             let mut state = self.state.lock();
             let Some((subscription, Pending::Block { block, permit, .. })) = state.pending.remove(&id) else {
-                return Err(misbehaved(format!("answered request {id}, which is not open")));
+                return Err(misbehaved(format!(
+                    "responded to request {id}, which is not outstanding"
+                )));
             };
             // Drop the block if its fetch has ended.
             state
@@ -587,7 +589,7 @@ impl Shared {
             }
             Some(Body::Have(_)) if self.role == Role::Lane => return Ok(()),
             Some(Body::Digests(_)) if self.role == Role::Lane => {
-                return Err(misbehaved("sent digests on a lane"));
+                return Err(misbehaved("sent digests on a blocks-only connection"));
             }
             Some(Body::Have(have)) => {
                 let Some((events, peer, blocks)) = self.subscriber(have.subscription) else {
@@ -609,7 +611,7 @@ impl Shared {
                 let pending = self.state.lock().pending.remove(&declined.request);
                 let Some((subscription, pending)) = pending else {
                     return Err(misbehaved(format!(
-                        "declined request {}, which is not open",
+                        "declined request {}, which is not outstanding",
                         declined.request
                     )));
                 };
@@ -632,7 +634,11 @@ impl Shared {
                             pb::DeclineReason::Canceled => Decline::Canceled,
                             // A lane can lag behind the announcements, so only the primary link retracts a block.
                             _ if self.role == Role::Lane => {
-                                self.state.lock().dead = Some("the lane is out of date".into());
+                                self.state.lock().dead = Some(
+                                    "the additional connection lags behind the peer's \
+                                    announcements"
+                                        .into(),
+                                );
                                 Decline::Canceled
                             }
                             pb::DeclineReason::NotHeld
@@ -647,7 +653,7 @@ impl Shared {
                 let pending = self.state.lock().pending.remove(&response.request);
                 let Some((subscription, Pending::Digests { first, count })) = pending else {
                     return Err(misbehaved(format!(
-                        "answered request {}, which is not open",
+                        "responded to request {}, which is not outstanding",
                         response.request
                     )));
                 };
@@ -670,7 +676,12 @@ impl Shared {
             Some(Body::Pong(_)) => return Ok(()),
             // Ignore message types from newer versions.
             None => return Ok(()),
-            Some(other) => return Err(misbehaved(format!("sent a puller's message: {other:?}"))),
+            Some(other) => {
+                return Err(misbehaved(format!(
+                    "sent a message that only the fetching node may send: \
+                {other:?}"
+                )));
+            }
         };
         let _ = events.send(event).await;
         Ok(())

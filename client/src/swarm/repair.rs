@@ -75,8 +75,8 @@ impl Fetch {
         if seal.block_size_bytes != self.copy.blocks().block_size() || seal.algorithm != self.copy.algorithm()
         {
             let message = format!(
-                "{} is sealed with blocks of {} bytes and {}, but this transfer was ordered with {} and {}: \
-                 the order is out of date, distribute the model again",
+                "{} is sealed with blocks of {} bytes and {}, but this transfer was assigned {} and {}: the task \
+                 assignment is out of date. Distribute the model again",
                 self.copy.model(),
                 seal.block_size_bytes,
                 seal.algorithm.name(),
@@ -178,7 +178,7 @@ impl Fetch {
             if let Some(session) = self.sessions.get(&fetch.peer) {
                 tracing::warn!(
                     model = %self.copy.model(), node = %session.node_id, waited_ms = timeout.as_millis() as u64,
-                    "a peer does not give its digest list; asking another"
+                    "a peer did not send its digest list in time; asking another"
                 );
             }
         }
@@ -247,7 +247,7 @@ impl Fetch {
         if root != seal.root {
             self.blame(
                 peer,
-                "gave a digest list that does not reproduce the root it had named".into(),
+                "sent a digest list that does not match the root digest that it announced".into(),
             );
             return;
         }
@@ -289,7 +289,7 @@ impl Fetch {
         self.list.applying = false;
         if let Err(e) = result {
             let message = format!(
-                "transfer of {}: cannot forget blocks that are wrong: {e}; check the disk",
+                "transfer of {}: cannot discard blocks with wrong digests: {e}; check the disk",
                 self.copy.model()
             );
             return Err(TaskFailure::transient(Code::DiskError, message));

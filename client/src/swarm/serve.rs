@@ -408,7 +408,7 @@ impl Server {
                 }
                 // A message type from a newer version. It needs no response.
                 None => {}
-                Some(_) => return Err(misbehaved("sent a server's message")),
+                Some(_) => return Err(misbehaved("sent a message that only the serving node may send")),
             }
         }
     }
@@ -429,7 +429,9 @@ impl Server {
             let mut subscriptions = peer.subscriptions.lock();
             if subscriptions.len() >= MAX_SUBSCRIPTIONS || subscriptions.contains_key(&subscribe.subscription)
             {
-                return Err(misbehaved("subscribed too often, or twice under one number"));
+                return Err(misbehaved(
+                    "opened too many subscriptions, or reused a subscription id",
+                ));
             }
             let served = Served {
                 copy: None,

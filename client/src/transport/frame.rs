@@ -60,7 +60,7 @@ impl Header {
     pub fn decode(bytes: &[u8; HEADER_BYTES]) -> io::Result<Self> {
         let bad = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
         if bytes[..4] != MAGIC || bytes[5..8] != [0; 3] {
-            return Err(bad("the peer sent something that is no frame".into()));
+            return Err(bad("the peer sent an invalid frame header".into()));
         }
         let len = u32::from_be_bytes(bytes[8..12].try_into().expect("4 bytes"));
         let id = u64::from_be_bytes(bytes[12..].try_into().expect("8 bytes"));

@@ -122,7 +122,7 @@ impl Fabric {
         };
         timeout(KERNEL_TIMEOUT, done).await.unwrap_or_else(|_| {
             let s = KERNEL_TIMEOUT.as_secs();
-            let what = format!("the device's driver did not answer within {s} s");
+            let what = format!("the device's driver did not respond within {s} s");
             Err(io::Error::new(io::ErrorKind::TimedOut, what))
         })
     }
@@ -209,16 +209,17 @@ async fn set_up(frames: &mut Frames) -> io::Result<pb::RdmaSetUp> {
     let (header, body) = timeout(SET_UP_TIMEOUT, frames.next()).await.map_err(|_| {
         io::Error::new(
             io::ErrorKind::TimedOut,
-            "the peer does not say how blocks are to go",
+            "the peer did not send its RDMA set-up message in time",
         )
     })??;
     if header.kind != Kind::SetUp {
         return Err(invalid(format!(
-            "the peer sent a {:?} frame before it said how blocks are to go",
+            "the peer sent a {:?} frame before its RDMA set-up message",
             header.kind
         )));
     }
-    pb::RdmaSetUp::decode(body).map_err(|e| invalid(format!("the peer's set up cannot be read: {e}")))
+    pb::RdmaSetUp::decode(body)
+        .map_err(|e| invalid(format!("cannot decode the peer's RDMA set-up message: {e}")))
 }
 
 /// All endpoints of a set-up message, in order.
@@ -256,7 +257,8 @@ fn from_wire(e: &pb::RdmaEndpoint) -> Result<RailEnd, String> {
         gid: Gid {
             // The index in the peer's GID table is not needed here.
             index: 0,
-            kind: GidKind::from_number(e.gid_kind).ok_or_else(|| format!("a GID of kind {}", e.gid_kind))?,
+            kind: GidKind::from_number(e.gid_kind)
+                .ok_or_else(|| format!("a GID of unknown kind {}", e.gid_kind))?,
             raw: e
                 .gid
                 .as_ref()
@@ -264,7 +266,7 @@ fn from_wire(e: &pb::RdmaEndpoint) -> Result<RailEnd, String> {
                 .map_err(|_| format!("a GID of {} bytes", e.gid.len()))?,
         },
         lid: e.lid.try_into().map_err(|_| format!("a LID of {}", e.lid))?,
-        mtu: Mtu::from_number(e.mtu).ok_or_else(|| format!("an MTU of number {}", e.mtu))?,
+        mtu: Mtu::from_number(e.mtu).ok_or_else(|| format!("an unknown MTU code {}", e.mtu))?,
         reads: u8::try_from(e.reads).unwrap_or(u8::MAX),
     };
     endpoint.check()?;

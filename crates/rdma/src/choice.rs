@@ -199,12 +199,12 @@ impl Endpoint {
     pub fn check(&self) -> Result<(), String> {
         if self.queue_pair == 0 || self.queue_pair > 0xff_ffff || self.first_packet > 0xff_ffff {
             return Err(format!(
-                "a queue pair {:#x} with first packet {:#x}: both have 24 bits",
+                "a queue pair {:#x} with first packet {:#x}: both must fit in 24 bits",
                 self.queue_pair, self.first_packet
             ));
         }
         if self.gid.kind.layer() == Layer::Infiniband && self.lid == 0 {
-            return Err("an InfiniBand port without a LID: does a subnet manager run?".into());
+            return Err("an InfiniBand port without a LID: is a subnet manager running?".into());
         }
         if self.gid.kind.layer() == Layer::Ethernet && self.gid.raw == [0; 16] {
             return Err("a RoCE port without a GID".into());

@@ -65,7 +65,7 @@ pub fn parts(len: u32, most: u32) -> impl Iterator<Item = Part> {
 
 /// The device reported the completion of a read other than the oldest one in flight.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the device reports the end of read {got}, the next one due is {due:?}")]
+#[error("the device completed read {got} out of order; expected {due:?}")]
 pub struct OutOfOrder {
     got: u64,
     due: Option<u64>,
@@ -154,7 +154,7 @@ impl<T> Reads<T> {
 
 /// The peer acknowledged a request id that has no open grant.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the peer says that it is done with {0}, which it was not granted")]
+#[error("the peer acknowledged an RDMA read for request {0}, which has no block waiting to be read")]
 pub struct NotGranted(pub u64);
 
 /// The buffers that a peer may currently read, by request id. `T` is a buffer, which is kept here until the peer

@@ -37,12 +37,14 @@ pub enum DeviceError {
     Load(#[from] LoadError),
     /// libibverbs is loaded, but the kernel lists no RDMA devices.
     #[error(
-        "the kernel gives no RDMA devices: {0}; load the card's module and ib_uverbs (and give a container /dev/infiniband)"
+        "the kernel lists no RDMA devices: {0}; load the card's module and ib_uverbs (and give a container \
+         /dev/infiniband)"
     )]
     NoKernel(io::Error),
     /// The device is neither InfiniBand nor RoCE, so it would need a different connection setup.
     #[error(
-        "{device} is no InfiniBand or RoCE device (iWARP, EFA and usNIC are not supported); name others with --rdma-device"
+        "{device} is not an InfiniBand or RoCE device (iWARP, EFA and usNIC are not supported); name others with \
+         --rdma-device"
     )]
     OtherTransport {
         /// The device's name.
@@ -61,7 +63,7 @@ pub enum DeviceError {
     /// Registering memory failed with `ENOMEM`. That usually means that the process has reached its locked-memory
     /// limit, and only rarely that the machine is out of memory.
     #[error(
-        "{device}: registering {} KiB of memory failed: {source}; it is past what this process may lock: {}",
+        "{device}: registering {} KiB of memory failed: {source}; this probably exceeds the locked-memory limit: {}",
         bytes >> 10,
         memlock::REMEDY
     )]
@@ -200,7 +202,7 @@ impl Device {
         let rc = unsafe { (verbs.query_device)(context.context.as_ptr(), attr.as_mut_ptr()) };
         check(rc).map_err(|source| DeviceError::Call {
             device: name.name.clone(),
-            what: "asking for its limits",
+            what: "querying its limits",
             source,
         })?;
         // SAFETY: `DeviceAttr` contains only integers, so the zeroed `attr` was already valid before the call filled
@@ -208,7 +210,7 @@ impl Device {
         let attr = unsafe { attr.assume_init() };
         // SAFETY: the `Opened` guard keeps the context open during the call.
         let domain = unsafe { (verbs.alloc_pd)(context.context.as_ptr()) };
-        let domain = NonNull::new(domain).ok_or_else(|| failed("making a protection domain"))?;
+        let domain = NonNull::new(domain).ok_or_else(|| failed("creating a protection domain"))?;
         // SAFETY: the `Opened` guard keeps the context open. The user context and the completion channel are optional,
         // so both may be null.
         let sink = unsafe {
@@ -216,7 +218,7 @@ impl Device {
             (verbs.create_cq)(context.context.as_ptr(), 1, null, std::ptr::null_mut(), 0)
         };
         let Some(sink) = NonNull::new(sink) else {
-            let error = failed("making a completion queue");
+            let error = failed("creating a completion queue");
             // SAFETY: `domain` was allocated above, nothing was created in it, and it is not used again.
             unsafe { (verbs.dealloc_pd)(domain.as_ptr()) };
             return Err(error);
@@ -303,7 +305,7 @@ impl Device {
         // SAFETY: `self` keeps the context open, and `attr` is a local that only this call writes. The call fills the
         // library's version of the structure, which is a prefix of `PortAttr`.
         let rc = unsafe { (self.verbs.query_port)(self.context.as_ptr(), number, &mut attr) };
-        check(rc).map_err(|e| self.call_failed("asking for a port's state", e))?;
+        check(rc).map_err(|e| self.call_failed("querying a port's state", e))?;
         Ok(attr)
     }
 

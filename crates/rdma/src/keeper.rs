@@ -108,7 +108,7 @@ fn start_with(
             if looked.send(()).is_err()
                 && let Some(rdma) = weak.upgrade()
             {
-                tracing::info!(rdma = %rdma.report(), "the RDMA devices' drivers have answered at last");
+                tracing::info!(rdma = %rdma.report(), "the RDMA devices' drivers are responding again");
             }
             run(&weak, &inbox.0, scanner);
         })?;
@@ -165,7 +165,7 @@ impl Open {
         if let (true, Ok(device)) = (open.cut_off, &open.device) {
             // A device that fails immediately after it was opened is reported as unusable, not as removed.
             let error = std::io::Error::from_raw_os_error(libc::EIO);
-            open.device = Err(device.call_failed("asking for its ports", error));
+            open.device = Err(device.call_failed("querying its ports", error));
         }
         open
     }
@@ -308,7 +308,7 @@ impl Scanner {
         self.open.retain(|name, open| {
             let stays = listed.contains(name) && !open.cut_off;
             if !stays && let Ok(device) = &open.device {
-                tracing::warn!(device = %name.name, "an RDMA device was taken away");
+                tracing::warn!(device = %name.name, "an RDMA device was removed");
                 // Mark the device as removed first, so that a slab returned after `forget` is not kept in the pool.
                 device.gone().cancel();
                 rdma.forget(device);

@@ -83,10 +83,10 @@ impl Report {
             findings: vec![Finding {
                 what: "driver",
                 problem: format!(
-                    "the devices' drivers did not answer within {} s",
+                    "the devices' drivers did not respond within {} s",
                     waited.as_secs()
                 ),
-                remedy: "look at the kernel's log (`dmesg`) for the one that hangs".into(),
+                remedy: "look at the kernel's log (`dmesg`) to find the driver that hangs".into(),
                 fatal: true,
             }],
             is_expected: true,
@@ -129,7 +129,7 @@ impl fmt::Display for Report {
         let findings = self.findings.iter().map(ToString::to_string);
         let all: Vec<_> = ways.chain(findings).collect();
         match all.is_empty() {
-            true => f.write_str("nothing was looked at yet"),
+            true => f.write_str("the devices have not been scanned yet"),
             false => f.write_str(&all.join(". ")),
         }
     }
@@ -158,13 +158,14 @@ pub fn judge(facts: &Facts<'_>, config: &Config) -> Report {
         }
     };
     for (device, why) in &facts.unopened {
-        let (why, remedy) = why
-            .split_once("; ")
-            .unwrap_or((why, "is /dev/infiniband there and may this user open it?"));
+        let (why, remedy) = why.split_once("; ").unwrap_or((
+            why,
+            "check that /dev/infiniband exists and that this user may open it",
+        ));
         find("device", true, format!("{device} cannot be used: {why}"), remedy);
     }
     if devices.is_empty() {
-        let remedy = "load the card's driver (`ibv_devices` lists what there is); without a card, \
+        let remedy = "load the card's driver (`ibv_devices` lists the devices); without a card, \
                       `rdma link add rxe0 type rxe netdev eth0` makes a software device";
         find("device", true, "there is no RDMA device".into(), remedy);
     }
@@ -177,7 +178,7 @@ pub fn judge(facts: &Facts<'_>, config: &Config) -> Report {
             "device",
             config.devices.len() == 1,
             problem,
-            "`ibv_devices` lists what there is",
+            "`ibv_devices` lists the available devices",
         );
     }
     let needed = config.memory_bytes + MAX_SLAB_BYTES;
@@ -186,7 +187,7 @@ pub fn judge(facts: &Facts<'_>, config: &Config) -> Report {
         && !may_pin
     {
         let problem = format!(
-            "this process may lock {} KiB of memory and needs {} KiB (--rdma-memory and one slab)",
+            "this process may lock {} KiB of memory and needs {} KiB (--rdma-memory and one 4 MiB buffer)",
             limit >> 10,
             needed >> 10
         );
@@ -203,7 +204,7 @@ pub fn judge(facts: &Facts<'_>, config: &Config) -> Report {
             && !ports.iter().any(|p| p.number == number)
         {
             let problem = format!("{device} has no port {number}, which --rdma-port names");
-            find("device", true, problem, "ports count from 1");
+            find("device", true, problem, "port numbers start at 1");
         }
     }
     if may_pin {
@@ -253,8 +254,8 @@ fn judge_port(
     };
     if port.layer == Layer::Ethernet && gid.rank().is_some_and(|rank| rank >= 2) {
         let problem = match gid.kind {
-            GidKind::RoceV1 => format!("{at} speaks by {gid:?} only: RoCE v1 crosses no router"),
-            _ => format!("{at} speaks by {gid:?} only: a link-local address crosses no router"),
+            GidKind::RoceV1 => format!("{at} uses only {gid:?}: RoCE v1 cannot cross a router"),
+            _ => format!("{at} uses only {gid:?}: a link-local address cannot cross a router"),
         };
         find(
             "gid",
@@ -266,7 +267,7 @@ fn judge_port(
     let mtu = match config.mtu {
         Some(wanted) if wanted > port.mtu => {
             let problem = format!(
-                "{at} bears an MTU of {} and not {}",
+                "{at} has an active MTU of {}, below the requested {}",
                 port.mtu.bytes(),
                 wanted.bytes()
             );
@@ -282,12 +283,11 @@ fn judge_port(
         None => {
             if port.mtu < port.largest_mtu && port.layer == Layer::Ethernet && port.mtu.bytes() < 4096 {
                 let problem = format!(
-                    "{at} uses an MTU of {}, it bears {}",
+                    "{at} uses an MTU of {}, but supports {}",
                     port.mtu.bytes(),
                     port.largest_mtu.bytes()
                 );
-                let remedy =
-                    "with jumbo frames (an interface MTU of 4200 or more, on the switches too) it is faster";
+                let remedy = "for more speed, enable jumbo frames (an interface MTU of 4200 or more, on the switches too)";
                 find("mtu", false, problem, remedy);
             }
             port.mtu

@@ -88,7 +88,7 @@ impl CompletionQueue {
         // SAFETY: the borrowed `device` keeps its context open during the call.
         let channel = unsafe { (verbs.create_comp_channel)(device.context.as_ptr()) };
         let channel = NonNull::new(channel)
-            .ok_or_else(|| device.call_failed("making a completion channel", io::Error::last_os_error()))?;
+            .ok_or_else(|| device.call_failed("creating a completion channel", io::Error::last_os_error()))?;
         // Spread the queues over the device's interrupt vectors, so that different cores handle them.
         // SAFETY: `device` keeps its context open. Only `num_comp_vectors` is read, which does not change.
         let vectors = unsafe { device.context.as_ref() }.num_comp_vectors.max(1);
@@ -99,7 +99,7 @@ impl CompletionQueue {
         let queue =
             unsafe { (verbs.create_cq)(device.context.as_ptr(), len, null_mut(), channel.as_ptr(), vector) };
         let Some(queue) = NonNull::new(queue) else {
-            let error = device.call_failed("making a completion queue", io::Error::last_os_error());
+            let error = device.call_failed("creating a completion queue", io::Error::last_os_error());
             // SAFETY: `channel` was created above, no queue is attached to it, and it is not used again.
             unsafe { (verbs.destroy_comp_channel)(channel.as_ptr()) };
             return Err(error);
@@ -249,7 +249,7 @@ impl Drop for CompletionQueue {
 }
 
 fn incomplete() -> io::Error {
-    io::Error::other("the device's driver lacks a call that every driver has")
+    io::Error::other("the device's driver lacks a required verbs call")
 }
 
 fn watched(fd: BorrowedFd<'_>) -> io::Result<AsyncFd<OwnedFd>> {
@@ -349,7 +349,7 @@ impl QueuePair {
         // pair holds an `Arc` of the device, and `queue` belongs to that device or to the pair's owner.
         let pair = unsafe { (device.verbs.create_qp)(device.domain.as_ptr(), &mut init) };
         let pair = NonNull::new(pair)
-            .ok_or_else(|| device.call_failed("making a queue pair", io::Error::last_os_error()))?;
+            .ok_or_else(|| device.call_failed("creating a queue pair", io::Error::last_os_error()))?;
         let mut made = Self {
             pair,
             phase: Phase::Reset,
@@ -370,7 +370,7 @@ impl QueuePair {
             &mut attr,
             mask,
             Phase::Initialized,
-            "giving a queue pair its port",
+            "binding a queue pair to its port",
         )?;
         Ok(made)
     }
@@ -476,7 +476,7 @@ impl QueuePair {
             &mut attr,
             mask,
             Phase::ReadyToSend,
-            "making a queue pair ready to ask",
+            "making a queue pair ready to send",
         )
     }
 
@@ -534,8 +534,8 @@ impl QueuePair {
             ..QpAttr::default()
         };
         // This fails on a removed device, but the removal has already stopped the queue pair.
-        if let Err(error) = self.modify(&mut attr, sys::QP_STATE, Phase::Failed, "ending a queue pair") {
-            tracing::debug!(%error, "a queue pair");
+        if let Err(error) = self.modify(&mut attr, sys::QP_STATE, Phase::Failed, "stopping a queue pair") {
+            tracing::debug!(%error, "cannot move a queue pair to the error state");
             self.phase = Phase::Failed;
         }
     }

@@ -33,13 +33,13 @@ pub enum ReaderError {
         source: ReadError,
     },
     /// The local device was removed.
-    #[error("{device} was taken away")]
+    #[error("{device} was removed")]
     Gone {
         /// The name of the local device.
         device: String,
     },
     /// A read did not complete by its deadline.
-    #[error("{device}: a read did not end in its time")]
+    #[error("{device}: an RDMA read timed out")]
     TimedOut {
         /// The name of the local device.
         device: String,

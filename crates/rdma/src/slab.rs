@@ -219,7 +219,10 @@ impl Drop for Slab {
             let rc = unsafe { (device.verbs.dereg_mr)(handle.as_ptr()) };
             if let Err(error) = device.destroyed(rc) {
                 // The card may still access the pages, so leak them rather than let them be reused.
-                tracing::warn!(device = %device.name().name, %error, "a registration did not end; keeping its memory");
+                tracing::warn!(
+                    device = %device.name().name, %error,
+                    "cannot deregister RDMA memory; leaving it allocated"
+                );
                 std::mem::forget(self.pages.take());
             }
         }

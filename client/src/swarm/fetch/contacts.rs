@@ -245,7 +245,10 @@ impl Fetch {
             Ok(ok) => ok,
             Err(error) => {
                 if listed.last_error.as_ref() != Some(&error) {
-                    tracing::info!(model = %self.copy.model(), node = %address.node_id, error = %error.1, "a peer is out of reach; trying on");
+                    tracing::info!(
+                        model = %self.copy.model(), node = %address.node_id, error = %error.1,
+                        "cannot connect to a peer; retrying"
+                    );
                 }
                 listed.last_error = Some(error);
                 listed.failures += 1;
@@ -323,7 +326,10 @@ impl Fetch {
             return false;
         };
         listed.excused = true;
-        tracing::info!(model = %self.copy.model(), node = %session.node_id, %reason, "the seed has other bytes by now, or a fault: asking it anew");
+        tracing::info!(
+            model = %self.copy.model(), node = %session.node_id, %reason,
+            "the seed sent a mismatching block, and may have downloaded its file again; reconnecting"
+        );
         self.leave(peer, false);
         true
     }
@@ -337,7 +343,7 @@ impl Fetch {
         };
         (self.bad_sources)(BadSource {
             node_id: session.node_id.clone(),
-            reason: format!("by RDMA, where it may be the fault of either end's device: {reason}"),
+            reason: format!("by RDMA, so a device at either end may be the cause: {reason}"),
         });
         self.leave(peer, false);
         true

@@ -246,7 +246,10 @@ impl Fetch {
             if *failures == 1 {
                 let (model, node) = (self.copy.model(), &session.node_id);
                 let base = base.map(|base| tracing::field::display(base.copy.model().clone()));
-                tracing::info!(%model, %node, base, block, "a compressed block is wrong; requesting it again");
+                tracing::info!(
+                    %model, %node, base, block,
+                    "a compressed block did not decode to its digest; requesting it again"
+                );
             }
             let base_blocks = Vec::from_iter(base_blocks);
             session

@@ -221,7 +221,7 @@ impl Fetch {
                 self.tasks.spawn(async move {
                     let link = links.lane(&address, permit).await;
                     let link = link
-                        .inspect_err(|error| tracing::debug!(%error, "no additional connection"))
+                        .inspect_err(|error| tracing::debug!(%error, "cannot open an additional connection"))
                         .ok();
                     Done::Lane { peer, link }
                 });

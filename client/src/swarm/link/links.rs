@@ -218,7 +218,7 @@ impl Search {
                 Ok(connection) => from = connection.better_from?.max(from),
                 // If the peer is gone, the users of the old link notice that themselves.
                 Err(error) => {
-                    tracing::debug!(node = %self.peer.node_id, %error, "no link by RDMA");
+                    tracing::debug!(node = %self.peer.node_id, %error, "cannot open an RDMA connection");
                     from = Instant::now() + pause;
                     pause = (2 * pause).min(UPGRADE_BACKOFF_MAX);
                 }

@@ -215,7 +215,7 @@ impl Fabric {
                 let connected = self.blocking(move || offer.connect_rail(&end)).await;
                 let mut reader = connected.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
                 let tried = self.trial_read(&mut reader, room, trial, one_works).await;
-                tried.map_err(|why| format!("a read to try it out, by {way}: {why}"))?;
+                tried.map_err(|why| format!("the trial read on {way} failed: {why}"))?;
                 one_works.cancel();
                 Ok((Rail { number, reader }, way))
             });
@@ -245,7 +245,8 @@ impl Fabric {
         tokio::select! {
             biased;
             read = reader.next() => read.map(drop).map_err(|error| format!(
-                "{error}; does a firewall stop RoCE (UDP port 4791), or a switch frames as large as the interfaces' MTU?"
+                "{error}; check that no firewall blocks RoCE (UDP port 4791), and that the switches pass frames as \
+                 large as the interfaces' MTU"
             )),
             () = late => Err("no response; check this port's network, or exclude it with --rdma-device".into()),
         }

@@ -54,7 +54,7 @@ impl FrameSender for RequestSender {
         _block: Box<dyn BlockSource>,
         _room: Room,
     ) -> BoxFuture<'_, io::Result<Sent>> {
-        let what = "the end that fetches sends no blocks";
+        let what = "the fetching end of a connection cannot send blocks";
         Box::pin(std::future::ready(Err(io::Error::new(
             io::ErrorKind::Unsupported,
             what,
@@ -163,7 +163,7 @@ impl BlockReceiver {
                     match header.kind {
                         Kind::Control => return Ok(Frame::Control(body)),
                         Kind::Granted => self.granted(header.id, &body, gate)?,
-                        other => return Err(invalid(format!("sent a {other:?} frame to the end that fetches"))),
+                        other => return Err(invalid(format!("sent a {other:?} frame to the fetching node"))),
                     }
                 }
                 _ = check.tick() => {
@@ -181,13 +181,13 @@ impl BlockReceiver {
         let due = gate.due(id);
         if due != Some(grant.length) {
             return Err(invalid(format!(
-                "granted {} bytes for request {id}, due were {due:?}",
+                "granted {} bytes for request {id}, expected {due:?}",
                 grant.length
             )));
         }
         if self.granted.len() + self.reading.len() >= self.depth {
             return Err(invalid(format!(
-                "granted more than {} blocks at once",
+                "granted more than {} blocks concurrently",
                 self.depth
             )));
         }
@@ -212,8 +212,8 @@ impl BlockReceiver {
             let room = tokio::time::timeout(MEMORY_TIMEOUT, fabric.rdma.receiving().room(len as usize));
             let room = room.await.map_err(|_| {
                 io::Error::other(format!(
-                    "no registered memory to receive into was free for {} s: the disk is slow, or a device did not give it \
-                     back; give this node more --rdma-memory, or restart it",
+                    "no RDMA receive buffer was free for {} s: the disk is slow, or a device did not release its \
+                     buffers; give this node more --rdma-memory, or restart it",
                     MEMORY_TIMEOUT.as_secs()
                 ))
             })?;
@@ -262,7 +262,7 @@ impl Drop for BlockReceiver {
         let silent = began.max(&self.arrived).elapsed();
         if !self.broken && silent >= SUSPECT_AFTER {
             let ms = silent.as_millis();
-            let why = format!("no read had ended for {ms} ms when the connection was closed");
+            let why = format!("no RDMA read had completed for {ms} ms when the connection was closed");
             self.fabric
                 .failed(&self.node_id, &why, self.since.elapsed(), true);
         }

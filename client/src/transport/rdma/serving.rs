@@ -258,8 +258,8 @@ impl Serving {
             () = stuck => {
                 let (s, all) = (POOL_STALL_TIMEOUT.as_secs(), pool.max_bytes() >> 10);
                 Err(self.broken(&format!(
-                    "none of the {all} KiB of registered memory to serve from was free for {s} s: other peers hold it, or a \
-                     device did not give it back; give this node more --rdma-memory, or restart it"
+                    "none of the {all} KiB of RDMA send memory was free for {s} s: other peers hold it, or a device \
+                     did not release it; give this node more --rdma-memory, or restart it"
                 )))
             }
         }
@@ -311,7 +311,7 @@ impl GrantSender {
             let _granting = serving.granting.lock();
             if serving.servers().any(|server| server.grants(id)) {
                 return Err(invalid(format!(
-                    "asked again under {id}, which it was granted already"
+                    "reused request id {id}, whose block it has not acknowledged yet"
                 )));
             }
             serving.rails[rail]
@@ -404,18 +404,18 @@ impl AckReceiver {
                         Kind::Control => return Ok(Frame::Control(body)),
                         Kind::Done => serving.done(header.id)?,
                         Kind::SetUp if serving.rails[0].server.grants(TRIAL_ID) => serving.disable_rails(body)?,
-                        other => return Err(invalid(format!("sent a {other:?} frame to the end that serves"))),
+                        other => return Err(invalid(format!("sent a {other:?} frame to the serving node"))),
                     }
                 }
                 device = serving.removed_device() => {
-                    return Err(self.serving.broken(&format!("{device} was taken away")));
+                    return Err(self.serving.broken(&format!("{device} was removed")));
                 }
                 _ = check.tick() => {
                     if self.frames.silent_for() >= NO_PROGRESS_TIMEOUT {
                         return Err(stalled());
                     }
                     if serving.servers().filter_map(Server::deadline).any(|deadline| deadline <= Instant::now()) {
-                        return Err(self.serving.broken("the peer did not read what it was granted"));
+                        return Err(self.serving.broken("the peer did not read a block over RDMA in time"));
                     }
                 }
             }

@@ -183,11 +183,11 @@ async fn unexpected_or_malformed_first_frame_fails_the_connection() {
     let (_frames, writer, accepting) = stranger().await;
     writer.write(Kind::Control, 0, b"hello").await.unwrap();
     let error = accepting.await.unwrap().unwrap_err().to_string();
-    assert!(error.contains("before it said how blocks are to go"), "{error}");
+    assert!(error.contains("before its RDMA set-up message"), "{error}");
     let (_frames, writer, accepting) = stranger().await;
     writer.write(Kind::SetUp, 0, &[0xff; 9]).await.unwrap();
     let error = accepting.await.unwrap().unwrap_err().to_string();
-    assert!(error.contains("cannot be read"), "{error}");
+    assert!(error.contains("cannot decode"), "{error}");
 }
 
 #[test]

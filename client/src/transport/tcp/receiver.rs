@@ -67,7 +67,7 @@ impl TcpReceiver {
                     return Err(io::Error::new(
                         io::ErrorKind::InvalidData,
                         format!(
-                            "the peer sent {} bytes for request {}, due were {due:?}",
+                            "the peer sent {} bytes for request {}, expected {due:?}",
                             header.len, header.id
                         ),
                     ));

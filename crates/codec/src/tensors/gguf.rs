@@ -145,7 +145,7 @@ fn parse(reader: &mut impl Read) -> io::Result<(u64, Vec<Tensor>, GgufHeader)> {
         }
     }
     if count > MAX_TENSORS as u64 || alignment == 0 {
-        return Err(malformed("it has too many tensors, or no alignment"));
+        return Err(malformed("it has too many tensors, or an alignment of zero"));
     }
     let mut tensors = Vec::new();
     for _ in 0..count {

@@ -131,7 +131,7 @@ async fn hung_driver_is_detected_after_the_caller_has_stopped_waiting() {
     timeout(2 * KERNEL_TIMEOUT, noticed).await.expect("it is noticed");
     let next = timeout(short, serves.sender.room(LARGE)).await;
     let error = next.expect("it is not tried again").unwrap_err().to_string();
-    assert!(error.contains("did not answer within 4 s"), "{error}");
+    assert!(error.contains("did not respond within 4 s"), "{error}");
 }
 
 #[tokio::test]

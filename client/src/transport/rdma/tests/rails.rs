@@ -166,7 +166,7 @@ async fn blocks_keep_arriving_on_one_rail_while_reads_on_another_hang() {
     assert_eq!([receive(&mut fetches).await, receive(&mut fetches).await], [2, 4]);
     a.devices[0].plug(false);
     let error = fetches.receiver.receive(&AnyBlock).await.unwrap_err();
-    assert!(error.to_string().contains("taken away"), "{error}");
+    assert!(error.to_string().contains("was removed"), "{error}");
     drop((fetches, serves));
     assert_eq!(a.fetch(&b, 4).await.unwrap(), [0, 6]);
 }
