@@ -161,10 +161,10 @@ pub(crate) async fn download(
     let result = result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
     let seal = result.and_then(|seal| forgotten.map(|()| seal));
     match &seal {
-        Ok(seal) => tracing::info!(%model, root = %seal.root, "acquired"),
-        Err(failure) if failure.is_canceled() => tracing::info!(%model, "acquisition canceled"),
+        Ok(seal) => tracing::info!(%model, root = %seal.root, "source download finished"),
+        Err(failure) if failure.is_canceled() => tracing::info!(%model, "source download canceled"),
         Err(failure) => {
-            tracing::warn!(%model, code = %failure.code, "acquisition failed: {}", failure.message)
+            tracing::warn!(%model, code = %failure.code, "source download failed: {}", failure.message)
         }
     }
     seal
@@ -250,7 +250,7 @@ async fn plan(
     let manifest = copy.manifest();
     if sources.0.len() != manifest.files.len() {
         let message = format!(
-            "the order names {} sources for {} files of {}: master and client disagree, please report this",
+            "the task assignment names {} sources for {} files of {}. This is a bug; please report it",
             sources.0.len(),
             manifest.files.len(),
             manifest.model

@@ -393,7 +393,7 @@ impl Store {
                     tracing::info!(model = %copy.model(), age_s = age.map(|a| a.as_secs()), "staging expired");
                     removed.push(copy.model().clone());
                 }
-                Err(error) => tracing::warn!(model = %copy.model(), %error, "expired staging stays"),
+                Err(error) => tracing::warn!(model = %copy.model(), %error, "cannot remove expired staging"),
             }
         }
         removed

@@ -103,7 +103,7 @@ impl std::fmt::Debug for Redacted {
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub(crate) enum OrderError {
     /// The master did not send a blob before the assignment, or the blob is no longer cached.
-    #[error("it names a blob that was not sent before it")]
+    #[error("it refers to a blob that the master has not sent, or that is no longer cached")]
     MissingBlob,
     /// A field is missing or invalid.
     #[error("{0}")]
@@ -133,7 +133,10 @@ impl Assignment {
     ) -> Result<Self, OrderError> {
         let malformed = |why: &str| OrderError::Malformed(why.to_owned());
         let model = order.model.ok_or_else(|| malformed("it names no model"))?.into();
-        let fence = order.fence.ok_or_else(|| malformed("it has no fence"))?.into();
+        let fence = order
+            .fence
+            .ok_or_else(|| malformed("it has no fencing token"))?
+            .into();
         let share = order.share.and_then(|share| {
             let sources = blob(&share.sources_digest)?;
             Share::new(share, sources)
@@ -149,7 +152,7 @@ impl Assignment {
         let seal = |s: Option<pb::Seal>| s.map(Seal::try_from).transpose().map_err(malformed);
         let payload = match order
             .body
-            .ok_or_else(|| malformed("it asks for something this version does not know"))?
+            .ok_or_else(|| malformed("it has a type that this client version does not support"))?
         {
             Body::Acquire(a) => Payload::Acquire(AcquireOrder {
                 layout: layout(&a.manifest_digest, a.block_size_bytes, a.algorithm())?,

@@ -255,7 +255,7 @@ impl Executor {
                 // only the pins that they know.
                 if let Some(link) = publisher.and_then(|publisher| publisher.inherited_link(&model)) {
                     let why = format!(
-                        "a pin from before the masters were lost links to it. Delete {} first",
+                        "a pin inherited from a lost cluster still links to it. Delete {} first",
                         link.display()
                     );
                     return Err(TaskFailure::transient(Code::DeleteFailed, why));

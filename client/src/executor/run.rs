@@ -254,7 +254,10 @@ impl Task {
             // The seal is already committed, and `Transfer::acquire` has compared the copy with it.
             Some(seal) => seal,
             None => {
-                tracing::info!(model = %self.model, fence = %self.fence, root = %own.root, "acquired, waiting for the seal to be committed");
+                tracing::info!(
+                    model = %self.model, fence = %self.fence, root = %own.root,
+                    "downloaded; waiting for the seal to be committed"
+                );
                 self.shared
                     .reports
                     .record(&self.model, self.fence, Outcome::Acquired(own), "");
@@ -353,7 +356,7 @@ impl Task {
             }
         }
         let unsealed = || {
-            let message = "the copy does not reproduce the seal; another attempt fetches what differs";
+            let message = "the copy does not reproduce the seal; a retry fetches the blocks that differ";
             TaskFailure::transient(Code::RootMismatch, message)
         };
         Err(last.as_ref().map_or_else(unsealed, publish_failure))
@@ -726,7 +729,8 @@ pub(super) fn undecodable(what: &str) -> TaskFailure {
     TaskFailure::fatal(
         Code::OrderUnreadable,
         format!(
-            "this node cannot read the order's {what}: is it an older version than the masters? Upgrade mooncake_client"
+            "this node cannot read the {what} that the leader sent. It may run an older version than the masters. \
+             Upgrade mooncake_client"
         ),
     )
 }
@@ -747,12 +751,12 @@ pub(crate) fn publish_failure(error: &PublishError) -> TaskFailure {
         PublishError::NotWhole { .. } => TaskFailure::retryable(
             error.code(),
             format!(
-                "the copy cannot be published: {error}; what is verified is kept, another attempt fetches the rest"
+                "the copy cannot be published: {error}; verified blocks are kept, and a retry fetches the rest"
             ),
         ),
         PublishError::RootMismatch { .. } => TaskFailure::retryable(
             error.code(),
-            format!("the copy cannot be published: {error}; another attempt fetches what differs"),
+            format!("the copy cannot be published: {error}; a retry fetches the blocks that differ"),
         ),
     }
 }

@@ -82,7 +82,7 @@ impl Inbox {
 fn log_stale(assignment: &Assignment) {
     tracing::warn!(
         model = %assignment.model, fence = %assignment.fence, term = assignment.term,
-        "refused an order: a later attempt was ordered before; it comes from a leader that was replaced"
+        "refused a stale task assignment, probably from a former leader: a later attempt is already assigned"
     );
 }
 
@@ -155,7 +155,7 @@ impl Worker {
     async fn handle(&mut self, assignment: Assignment) {
         let head = assignment.head();
         let action = decide(self.current.as_ref(), self.accepted_fence, &head);
-        tracing::debug!(model = %self.model, fence = %assignment.fence, ask = ?head.ask, ?action, "order");
+        tracing::debug!(model = %self.model, fence = %assignment.fence, ask = ?head.ask, ?action, "task assignment");
         if action.obeys() && !self.persist_fence(&assignment).await {
             return;
         }
@@ -240,7 +240,10 @@ impl Worker {
             Ok(Err(FenceError::Store(e))) => super::run::store_failure(&e),
             Err(failure) => failure,
         };
-        tracing::error!(model = %self.model, %fence, code = %failure.code, "the order's fence cannot be made durable: {}", failure.message);
+        tracing::error!(
+            model = %self.model, %fence, code = %failure.code,
+            "cannot store the fencing token: {}", failure.message
+        );
         if let Ask::Task(kind) = assignment.head().ask {
             self.shared
                 .reports
@@ -266,22 +269,25 @@ impl Worker {
             .map_or(self.accepted_fence, |c| self.accepted_fence.max(c.fence));
         let why = match refusal {
             Refusal::StaleFence => {
-                format!("its fence {fence} is below {floor}, which this node obeyed already")
+                format!("its fencing token {fence} is below {floor}, which this node has already accepted")
             }
             Refusal::StaleGeneration => {
-                "this node works on a later generation of the artifact under this fence".to_owned()
+                "this node was assigned a later generation of the model version with the same fencing token"
+                    .to_owned()
             }
-            Refusal::Revoked => format!("attempt {fence} was revoked before"),
+            Refusal::Revoked => format!("attempt {fence} has already been revoked"),
         };
-        tracing::warn!(model = %self.model, %fence, "refused an order: {why}");
+        tracing::warn!(model = %self.model, %fence, "refused a task assignment: {why}");
         let code = match refusal {
             Refusal::StaleFence | Refusal::StaleGeneration => "stale_fence",
             // The master revoked the attempt itself, and expects no report.
             Refusal::Revoked => return,
         };
         if let Ask::Task(kind) = ask {
-            let failure =
-                TaskFailure::retryable(code, format!("the order for {} was refused: {why}", self.model));
+            let failure = TaskFailure::retryable(
+                code,
+                format!("the task assignment for {} was refused: {why}", self.model),
+            );
             self.shared
                 .reports
                 .refuse(&self.model, generation, fence, kind, &failure);
@@ -297,7 +303,7 @@ impl Worker {
             _ => return,
         };
         if self.stop_running().await {
-            tracing::info!(model = %self.model, %fence, "the running attempt made way for a later one");
+            tracing::info!(model = %self.model, %fence, "stopped the running attempt to start a later one");
         }
         let kind = work.kind();
         let (peers, seal) = match &work {

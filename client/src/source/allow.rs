@@ -156,8 +156,8 @@ impl AllowList {
         TaskFailure::fatal(
             Code::SourceNotAllowed,
             format!(
-                "this node may not read {}: start its client with {ALLOW_FLAG} and a folder or URL prefix that covers \
-                 it{empty}, or name a source it may read",
+                "this node may not read {}: start its client with {ALLOW_FLAG} and a directory or URL prefix that \
+                 covers it{empty}, or name a source it may read",
                 location.describe(file)
             ),
         )

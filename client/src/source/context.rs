@@ -184,7 +184,7 @@ impl Context {
     ) -> Result<T, TaskFailure> {
         let limit = self.config.no_progress_timeout;
         let permit = self.buffers.call(limit).await;
-        let permit = permit.map_err(|Stuck| file.starved("turns", limit))?;
+        let permit = permit.map_err(|Stuck| file.starved("I/O slots", limit))?;
         let call = tokio::task::spawn_blocking(move || {
             let result = work();
             drop(permit);
@@ -194,7 +194,7 @@ impl Context {
             Ok(result) => finished(result),
             Err(_) => Err(TaskFailure::transient(
                 Code::SourceUnavailable,
-                format!("{file} gave nothing for {limit:?}: check the disk or the network share"),
+                format!("{file} did not respond for {limit:?}: check the disk or the network share"),
             )),
         }
     }

@@ -385,20 +385,20 @@ impl Transfer<'_> {
             }
             StatusCode::RANGE_NOT_SATISFIABLE => {
                 self.file.check_size(size_of(&answer))?;
-                let what = format!("answers 416 to a request for {range}, which lies inside the file");
+                let what = format!("responds with 416 to a request for {range}, which lies inside the file");
                 return Err(protocol(self.file, what).into());
             }
             _ if honoured => {
                 self.same_version(&answer).await?;
                 return Err(RequestError::transient(
-                    "it answered a request for a range with the whole file",
+                    "it responded to a range request with the whole file",
                 ));
             }
             _ => return Ok(Opened::Refused(Some(answer))),
         }
         self.identity(&answer)?;
         let Some(content) = ContentRange::of(answer.headers()) else {
-            let what = "answers a request for a range without a valid Content-Range";
+            let what = "responds to a range request without a valid Content-Range";
             return Err(protocol(self.file, what).into());
         };
         self.file.check_size(content.total)?;
@@ -416,7 +416,7 @@ impl Transfer<'_> {
         });
         let Some((_, to)) = sent else {
             let got = &answer.headers()[reqwest::header::CONTENT_RANGE];
-            let what = format!("answers a request for {range} with another range ({got:?})");
+            let what = format!("responds to a request for {range} with another range ({got:?})");
             return Err(match honoured {
                 true => RequestError::transient(format!("it {what}")),
                 false => protocol(self.file, what).into(),
@@ -503,8 +503,9 @@ impl Transfer<'_> {
                     Code::SourceInterrupted,
                     format!(
                         "{} was cut off {in_vain} times in a row without getting any further \
-                         ({why}), and the server does not honour ranges or sends no ETag, so that every try begins \
-                         at the start: use a server that does both, or copy the file to a folder of the seed node first",
+                         ({why}), and the server does not honour ranges or sends no ETag, so every retry restarts the \
+                         file: use a server that supports ranges and ETags, or copy the file to a directory on the \
+                         seed node first",
                         self.file
                     ),
                 ));
@@ -520,7 +521,11 @@ impl Transfer<'_> {
             None => self.get(None).await?,
         };
         if answer.status() != StatusCode::OK {
-            return Err(protocol(self.file, format!("answers a plain GET with {}", answer.status())).into());
+            return Err(protocol(
+                self.file,
+                format!("responds to a plain GET with {}", answer.status()),
+            )
+            .into());
         }
         self.identity(&answer)?;
         self.file.check_size(content_length(answer.headers()))?;
@@ -673,7 +678,7 @@ impl Transfer<'_> {
         match compression(&self.file.path, answer.headers()) {
             Some(coding) => {
                 let what =
-                    format!("sends the file with Content-Encoding {coding:?} although none was accepted");
+                    format!("sends the file with Content-Encoding {coding:?} although none was requested");
                 Err(protocol(self.file, what))
             }
             None => Ok(()),

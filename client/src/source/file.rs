@@ -129,8 +129,8 @@ impl SourceFile {
         TaskFailure::transient(
             Code::SourceUnavailable,
             format!(
-                "{self} was not read: none of the {what} that sources on this machine share came back \
-                 for {limit:?}, so that reads of it or of others hang: check the network shares and the disk"
+                "{self} was not read: none of the {what} for local sources became free for {limit:?}, because other \
+                 reads are hanging. Check the network shares and the disk"
             ),
         )
     }

@@ -201,7 +201,9 @@ fn mismatch(file: &SourceFile, difference: &str) -> TaskFailure {
     if file.carried_over {
         // The blocks that were already held may come from another version, another source or a peer, so a retry can
         // help.
-        let message = format!("{what}. A part was there before: it is read again from the start");
+        let message = format!(
+            "{what}. Some blocks came from an earlier attempt or a peer, so a retry reads the whole file again"
+        );
         TaskFailure::transient(Code::ChecksumMismatch, message)
     } else {
         let message =

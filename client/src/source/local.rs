@@ -156,7 +156,7 @@ pub(super) fn open(allow: &AllowList, file: &SourceFile) -> Result<(File, Versio
     let meta = opened.metadata().map_err(|e| cannot_read(file, &e))?;
     if !meta.is_file() {
         let kind = if meta.is_dir() {
-            "a folder"
+            "a directory"
         } else {
             "not a regular file"
         };
@@ -186,11 +186,11 @@ fn cannot_read(file: &SourceFile, error: &io::Error) -> TaskFailure {
     match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => TaskFailure::fatal(
             Code::SourceNotFound,
-            format!("{what}; it must exist on the seed node, under this very path"),
+            format!("{what}; it must exist on the seed node, at exactly this path"),
         ),
         io::ErrorKind::PermissionDenied => TaskFailure::fatal(
             Code::SourceForbidden,
-            format!("{what}; let the user of the client read it"),
+            format!("{what}; give read access to the user that runs the client"),
         ),
         _ if error.raw_os_error() == Some(libc::EMFILE) => TaskFailure::transient(
             Code::SourceUnavailable,
@@ -245,7 +245,7 @@ pub(super) async fn look(context: &Arc<Context>, files: Vec<SourceFile>) -> Resu
 fn check_unchanged(source: &File, file: &SourceFile, version: Version) -> Result<(), TaskFailure> {
     match source.metadata() {
         Ok(meta) if Version::of(&meta) == version => Ok(()),
-        Ok(_) => Err(file.changed("its size or modification time is another now")),
+        Ok(_) => Err(file.changed("its size or modification time has changed")),
         Err(e) => Err(cannot_read(file, &e)),
     }
 }

@@ -98,7 +98,7 @@ impl Registry {
         let (file, fetcher) = (&lister.subject, &lister.fetcher);
         if let Object::Member(..) = self.0.object {
             return Err(invalid(
-                "a file in an archive cannot be listed. Name its artifact",
+                "a file in an archive cannot be listed. Name the OCI artifact that contains it",
             ));
         }
         if let Object::Blob(digest) = self.0.object {

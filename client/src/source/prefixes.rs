@@ -100,7 +100,7 @@ impl Entry {
         if !text.contains("://") {
             let directory = std::path::absolute(text).map_err(|e| wrong(&e.to_string()))?;
             if directory.components().any(|c| matches!(c, Component::ParentDir)) {
-                return Err(wrong("holds '..': write the folder itself"));
+                return Err(wrong("contains '..': write the directory's path without it"));
             }
             return Ok(Self::Directory(directory));
         }
@@ -129,7 +129,8 @@ impl Entry {
             Some(Scheme::Push) => "nothing can follow push://. Tokens decide who may push which models",
             Some(Scheme::Inline | Scheme::Staged) | None => {
                 return Err(wrong(&format!(
-                    "'{}:' is not supported; use a folder, http(s)://, hf://, oci://, s3://, gs://, az:// or push://",
+                    "'{}:' is not supported; use a directory, http(s)://, hf://, oci://, s3://, gs://, az:// or \
+                     push://",
                     url.scheme()
                 )));
             }

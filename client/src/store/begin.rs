@@ -318,12 +318,12 @@ pub(super) fn check_layout(manifest: &Manifest, block_size: u32) -> Result<(), S
     let mut paths = BTreeSet::new();
     for file in &manifest.files {
         if !paths.insert(file.path.as_str()) {
-            return Err(format!("the path {:?} is there twice", file.path));
+            return Err(format!("the path {:?} appears twice in the manifest", file.path));
         }
     }
     let directories = tree::directories(manifest);
     if let Some(both) = directories.iter().find(|f| paths.contains(*f)) {
-        return Err(format!("{both:?} is a file and a folder"));
+        return Err(format!("{both:?} is a file and a directory"));
     }
     let mut blocks = 0u64;
     for file in &manifest.files {
@@ -331,7 +331,10 @@ pub(super) fn check_layout(manifest: &Manifest, block_size: u32) -> Result<(), S
             && !file.path.contains('\0')
             && file.path.split('/').all(|part| !matches!(part, "" | "." | ".."));
         if !plain {
-            return Err(format!("the path {:?} may leave the folder", file.path));
+            return Err(format!(
+                "the path {:?} may leave the model's directory",
+                file.path
+            ));
         }
         let chunks = match (file.size_bytes, file.chunk_size_bytes) {
             (0, _) => 0,

@@ -214,10 +214,10 @@ impl LocalCopy {
     fn disown(&self, why: &str) {
         tracing::error!(
             model = %self.model(), path = %self.final_path().display(), why,
-            "another folder is where the model was published, and it is not the model: it is left alone"
+            "the model's directory was replaced by one with other content; the node will not repair or delete it"
         );
         if let Err(error) = recover::move_to_quarantine(&self.context, self.layout.published_record_path()) {
-            tracing::error!(%error, "its record stays where it is");
+            tracing::error!(%error, "cannot quarantine the record of the replaced model");
         }
         self.close_state(why.to_owned());
     }

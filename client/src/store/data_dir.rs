@@ -116,7 +116,7 @@ impl DataDir {
         let there = recover::open_dir(path).and_then(|d| d.metadata()).map_err(at)?;
         let ours = self.handle.metadata().map_err(at)?;
         if (there.dev(), there.ino()) != (ours.dev(), ours.ino()) {
-            let why = format!("{}: another folder was put there", path.display());
+            let why = format!("{}: it was replaced by another directory", path.display());
             return Err(Fault::Wrong(why));
         }
         Ok(())

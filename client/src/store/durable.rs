@@ -34,7 +34,7 @@ pub(crate) const ANY_POINTS: Points = ["durable::any"; 6];
 pub(crate) fn sync_dir(path: &Path) -> Result<(), StoreError> {
     File::open(path)
         .and_then(|f| f.sync_all())
-        .map_err(io_error("sync folder", path))
+        .map_err(io_error("sync directory", path))
 }
 
 /// Encodes a file of this kind: header, payload and digest.
@@ -84,7 +84,7 @@ pub(crate) fn read(path: &Path, kind: Kind) -> Result<Option<Vec<u8>>, StoreErro
         why,
     };
     if bytes.len() < HEADER_BYTES + DIGEST_BYTES || bytes[..8] != *kind.magic {
-        return Err(damaged("it does not begin as such a file does".into()));
+        return Err(damaged("its header is missing or invalid".into()));
     }
     let version = u32::from_le_bytes(bytes[8..12].try_into().expect("4 bytes"));
     if version != kind.version {
@@ -98,7 +98,9 @@ pub(crate) fn read(path: &Path, kind: Kind) -> Result<Option<Vec<u8>>, StoreErro
     if len != (content - HEADER_BYTES) as u64
         || Digest::sha256(&bytes[..content]).as_bytes()[..] != bytes[content..]
     {
-        return Err(damaged("its checksum does not hold".into()));
+        return Err(damaged(
+            "its length or checksum does not match its content".into(),
+        ));
     }
     bytes.truncate(content);
     bytes.drain(..HEADER_BYTES);

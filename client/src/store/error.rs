@@ -49,7 +49,7 @@ fn io_advice(error: &io::Error) -> &'static str {
             "; check `ulimit -f` and the filesystem's largest file size"
         }
         "disk_full" => "; free space on this filesystem, what was verified so far is kept",
-        "disk_not_writable" => "; check owner, mode and mount options of the data folder",
+        "disk_not_writable" => "; check owner, mode and mount options of the data directory",
         _ if error.raw_os_error() == Some(libc::EMFILE) => {
             "; raise the hard limit on open files (`ulimit -Hn`)"
         }
@@ -61,7 +61,7 @@ fn io_advice(error: &io::Error) -> &'static str {
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// Another process has locked the store.
-    #[error("the data folder {} is in use by {holder}: stop that process, or give this one another folder", root.display())]
+    #[error("the data directory {} is in use by {holder}: stop that process, or use another --root", root.display())]
     Locked {
         root: PathBuf,
         /// `process <pid>`, or a note that the holder is unknown.
@@ -107,12 +107,12 @@ pub enum StoreError {
     #[error("cannot stage {model}: {why}")]
     Invalid { model: Box<ModelRef>, why: String },
     /// This handle's staging was removed, or has failed.
-    #[error("the staging of {model} is closed: {why}; begin it again")]
+    #[error("the staging of {model} is closed: {why}; a new attempt reopens it")]
     Closed { model: Box<ModelRef>, why: String },
 }
 
 /// The remedy for damage to a file that the store needs in order to open.
-pub(super) const RESTORE_OR_EMPTY: &str = "restore it, or start with an empty folder";
+pub(super) const RESTORE_OR_EMPTY: &str = "restore it, or start with an empty directory";
 
 impl StoreError {
     /// Adds [`RESTORE_OR_EMPTY`] to the message of a damaged file.
@@ -242,7 +242,9 @@ impl PublishError {
 #[derive(Debug, thiserror::Error)]
 pub enum FenceError {
     /// A higher fencing token was accepted earlier.
-    #[error("order for {model} has fence {given}, but {highest} was obeyed already: it is out of date")]
+    #[error(
+        "stale task assignment for {model}: its fencing token is {given}, but {highest} was already accepted"
+    )]
     Stale {
         model: Box<ModelRef>,
         given: Fence,
@@ -259,7 +261,8 @@ pub enum EpochError {
     /// A higher epoch was accepted earlier.
     #[error(
         "its masters are of the recovery epoch {given}, but this node belongs to the epoch {highest} already: the masters \
-         were restored or recovered since, and this one is left over from before. Stop it and delete its data folder"
+         were restored or recovered since, and this master is left over from before. Stop that master and delete its \
+         data directory"
     )]
     Old { given: u64, highest: u64 },
     /// The epoch could not be made durable.

@@ -132,7 +132,7 @@ impl LocalCopy {
     /// Closes the handle after a write-back or journal error. Only journaled blocks are then known to be on disk,
     /// whatever the page cache shows, so the next `begin` resumes from the journal.
     pub(crate) fn fail(&self, journal: &mut Option<Journal>, error: &StoreError) {
-        tracing::error!(model = %self.model(), %error, "staging failed; it can be begun again from its journal");
+        tracing::error!(model = %self.model(), %error, "staging failed; the next attempt resumes from its journal");
         *journal = None;
         self.close_state(error.to_string());
     }

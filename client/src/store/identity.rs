@@ -25,7 +25,7 @@ impl Store {
                 (Ok(found), Ok(held))
                     if name == LOCK && (found.dev(), found.ino()) != (held.dev(), held.ino()) =>
                 {
-                    "is another file now"
+                    "was replaced by another file"
                 }
                 _ => continue,
             };

@@ -205,7 +205,7 @@ impl Journal {
         if bytes.get(..HEADER_BYTES) != Some(&header[..]) {
             tracing::warn!(
                 path = %path.display(),
-                "the journal's header does not hold: every block of this staging folder is fetched again"
+                "the journal's header is damaged or does not match this copy; all blocks will be fetched again"
             );
             return Ok((Self::create(path, binding)?, BTreeMap::new()));
         }
@@ -217,7 +217,7 @@ impl Journal {
             let lost = (body.len() - good).div_ceil(RECORD_BYTES);
             tracing::warn!(
                 path = %path.display(), records, lost,
-                "the journal ends in records that do not hold (a crash, or damage): their blocks are fetched again"
+                "the journal ends in invalid records, after a crash or damage; their blocks will be fetched again"
             );
         }
         if records > 2 * known.len() as u64 + COMPACT_SLACK_RECORDS {

@@ -211,7 +211,10 @@ impl LocalCopy {
     fn remove_rest(&self) {
         step("publish::before_remove_staging");
         if let Err(e) = fs::remove_dir_all(self.layout.staging_path()) {
-            tracing::warn!(path = %self.layout.staging_path().display(), error = %e, "what is left of staging is removed at the next start");
+            tracing::warn!(
+                path = %self.layout.staging_path().display(), error = %e,
+                "cannot remove leftover staging; retrying at the next start"
+            );
         }
         step("publish::after_remove_staging");
     }

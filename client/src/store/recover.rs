@@ -80,7 +80,7 @@ pub(super) fn open_root(
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
             opened => opened
                 .and_then(|parent| parent.sync_all())
-                .map_err(io_error("sync folder", parent))?,
+                .map_err(io_error("sync directory", parent))?,
         }
     }
     for entry in list(&own.join(TRASH))? {
@@ -160,7 +160,7 @@ pub(crate) fn copies(context: &Arc<StoreContext>) -> Result<BTreeMap<ModelRef, A
             }
             Ok(None) => {}
             Err(error @ StoreError::Damaged { .. }) => {
-                tracing::error!(%error, "a published model's record is set aside; the model is not offered");
+                tracing::error!(%error, "quarantining a published model's damaged record; the model is not served");
                 if let Err(error) = move_to_quarantine(context, &path) {
                     tracing::error!(%error, "cannot quarantine the record");
                 }
@@ -187,7 +187,7 @@ pub(crate) fn copies(context: &Arc<StoreContext>) -> Result<BTreeMap<ModelRef, A
             }
             Ok(_) => discard(context, &path),
             Err(error @ StoreError::Damaged { .. }) => {
-                tracing::warn!(%error, "a staging folder is removed: its model is fetched again");
+                tracing::warn!(%error, "removing a damaged staging directory; its model must be fetched again");
                 discard(context, &path)
             }
             Err(error) => {
@@ -214,7 +214,7 @@ pub(super) fn staging(context: &Arc<StoreContext>, path: &Path) -> Result<Option
     };
     let key = naming::key(&record.model);
     if path.file_name().is_none_or(|name| name != key.as_str()) {
-        return Err(damaged(format!("it belongs into the folder {key}")));
+        return Err(damaged(format!("it belongs in the directory {key}")));
     }
     check_layout(&manifest, record.block_size).map_err(damaged)?;
     let root = &context.config.root;
@@ -274,9 +274,9 @@ pub(crate) fn staged(
                 || is_elsewhere(&e) =>
         {
             if layout.data_path().exists() {
-                tracing::info!(model = %record.model, "publishing was not finished; it goes on from staging");
+                tracing::info!(model = %record.model, "publishing was interrupted; the copy stays in staging");
             } else {
-                tracing::warn!(model = %record.model, path = %final_path.display(), "the published folder is gone");
+                tracing::warn!(model = %record.model, path = %final_path.display(), "the published directory is gone");
             }
             fs::remove_file(path).map_err(io_error("remove", path))?;
             return Ok(None);

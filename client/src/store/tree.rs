@@ -150,7 +150,7 @@ pub(super) fn create_directories(dir: &File, manifest: &Manifest) -> Result<(), 
         };
         match made {
             Ok(()) | Err(Errno::EXIST) => {}
-            Err(e) => return Err(("create folder", directory.to_owned(), e.into())),
+            Err(e) => return Err(("create directory", directory.to_owned(), e.into())),
         }
     }
     Ok(())
@@ -207,11 +207,11 @@ pub(super) fn sync_directories(
         before();
         open_below(dir, directory, DIR_FLAGS, Mode::empty())
             .and_then(rustix::fs::fsync)
-            .map_err(|e| ("sync folder", directory.to_owned(), e.into()))?;
+            .map_err(|e| ("sync directory", directory.to_owned(), e.into()))?;
         after();
     }
     before();
-    dir.sync_all().map_err(|e| ("sync folder", String::new(), e))?;
+    dir.sync_all().map_err(|e| ("sync directory", String::new(), e))?;
     after();
     Ok(())
 }

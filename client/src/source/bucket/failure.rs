@@ -41,7 +41,8 @@ pub(super) enum Failure {
     )]
     Compressed(&'static str),
     #[error(
-        "the store has cut its listing, and gives no token to continue it. It needs ListObjectsV2. Send a manifest instead"
+        "the store truncated its listing without a continuation token. Listing needs ListObjectsV2 support. Send a \
+         manifest instead"
     )]
     CutListing,
 }

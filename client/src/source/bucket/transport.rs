@@ -206,7 +206,7 @@ fn check_page(body: &[u8]) -> Result<(), Failure> {
         Some("false") => Ok(()),
         Some("true") => Err(Failure::CutListing),
         _ => Err(Failure::Network(
-            "it sent a page that is no listing, or that does not say whether it is the last".into(),
+            "it sent a page that is not a listing, or that does not say whether it is the last".into(),
         )),
     }
 }

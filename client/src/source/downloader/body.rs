@@ -138,7 +138,7 @@ impl Body {
             return Ok(());
         }
         Err(RequestError::transient(format!(
-            "the answer ended early, after {} bytes",
+            "the response ended early, after {} bytes",
             self.received
         )))
     }

@@ -330,7 +330,7 @@ impl Fetcher {
         let scope = *known.get_or_init(|| Scope::of_host(host)).await;
         self.check_redirect(from, to, scope).map_err(|why| {
             let message = format!(
-                "{file} {how} {}, which is refused: {why}. Allow that place with {} if it is right",
+                "{file} {how} {}, which is refused: {why}. If you trust that URL, allow it with {}",
                 redact(to),
                 crate::source::prefixes::ALLOW_FLAG
             );
@@ -372,7 +372,7 @@ pub(in crate::source) fn is_content(status: StatusCode) -> bool {
 
 fn too_many_redirects(file: &SourceFile) -> TaskFailure {
     let message = format!(
-        "{file} redirects more than {} times: probably in a circle",
+        "{file} redirects more than {} times: probably a redirect loop",
         limits::MAX_REDIRECTS
     );
     TaskFailure::fatal(Code::TooManyRedirects, message)

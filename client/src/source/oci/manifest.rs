@@ -123,7 +123,7 @@ impl Descriptor {
     fn digest(&self) -> Result<Digest, SourceFailure> {
         parse_digest(&self.digest).ok_or_else(|| {
             unusable(format!(
-                "{:?} is not a SHA-256 digest. Push it with those",
+                "{:?} is not a SHA-256 digest. Push the OCI artifact again with SHA-256 digests",
                 cut(&self.digest)
             ))
         })

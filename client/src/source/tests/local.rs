@@ -154,7 +154,7 @@ async fn source_must_be_a_regular_file_of_the_declared_size() {
         node.acquire(&[&root], &[&root]).await,
         "source_not_a_file",
         false,
-        &["a folder"],
+        &["a directory"],
     );
     // This FIFO has no writer, and opening it must not block.
     let fifo = format!("{root}/fifo");
@@ -515,15 +515,18 @@ async fn hung_share_uses_only_its_quota_and_does_not_block_other_downloads() {
                 (failure.code.as_str(), failure.retryable),
                 ("source_unavailable", true)
             );
-            silent += usize::from(failure.message.contains("gave nothing"));
-            refused += usize::from(failure.message.contains("share came back"));
+            silent += usize::from(failure.message.contains("did not respond"));
+            refused += usize::from(failure.message.contains("for local sources became free"));
         }
         assert_eq!((silent, refused), (most, most), "no more threads than its part");
         // A new attempt shares the same exhausted quota.
         let failure = crate::source::local::look(&impatient(node), vec![SourceFile::clone(&file)])
             .await
             .unwrap_err();
-        assert!(failure.message.contains("share came back"), "{failure}");
+        assert!(
+            failure.message.contains("for local sources became free"),
+            "{failure}"
+        );
         drop(context);
     }
     let node = &hung[0];

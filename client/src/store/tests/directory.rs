@@ -74,7 +74,7 @@ fn unusable_store_reports_a_remedy() {
         let text = error.to_string();
         assert_eq!(error.code(), "store_damaged");
         assert!(
-            text.contains(&path.display().to_string()) && text.contains("start with an empty folder"),
+            text.contains(&path.display().to_string()) && text.contains("start with an empty directory"),
             "{text}"
         );
     }
