@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leader_prefers_its_own_clock() {
+    fn leader_uses_its_own_wall_clock_if_a_majority_agrees_with_it() {
         let known = clocks(&[NOW - 5, NOW + 5, NOW]);
         assert_eq!(agreed_ms(3, &known, &voters(3)), Some(NOW));
     }

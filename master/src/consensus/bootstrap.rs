@@ -152,7 +152,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Runs until this master, whose disk is empty, was added to a cluster.
+/// Waits until this master, whose disk is empty, has been added to a cluster.
 pub(crate) async fn wait_to_be_added(raft: &MasterRaft, shared: &Shared) -> Result<(), BootstrapError> {
     let mut metrics = raft.metrics();
     let mut taken_for = shared.taken_for.subscribe();

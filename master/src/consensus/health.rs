@@ -30,7 +30,7 @@ use std::{
 /// A health report that is older than this is ignored.
 const REPORT_TTL: Duration = Duration::from_millis(1500);
 
-/// Marks work that must finish soon, until every clone is dropped.
+/// The start time of work that must finish soon. The work counts as pending until every clone is dropped.
 pub(crate) type Busy = Arc<Instant>;
 
 /// The result of a request on a new connection to a master's HTTP port.

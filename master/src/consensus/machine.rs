@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_snapshot_keeps_the_old_state() {
+    fn undecodable_snapshot_is_refused_and_leaves_the_state_unchanged() {
         let (mut machine, _changes) = Machine::new(Versions::default());
         machine.apply(log_id(1, 1), &tick(5_000)).unwrap();
         assert!(machine.decode(&mut &[1, 2, 3][..]).is_err());

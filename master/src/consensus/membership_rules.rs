@@ -13,7 +13,7 @@ use crate::config::{MAX_MEMBERS, MemberAddress, check_address};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Judged {
-    /// Already a member.
+    /// The probed master is already a member, with this id.
     Member(NodeId),
     New(NodeId, Node),
 }
@@ -483,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn new_leader_waits_for_first_responses() {
+    fn new_leader_waits_for_each_voters_first_response_before_checking_a_membership_change() {
         assert!(settled(&voters(&[0, 0]), 1));
         assert!(settled(&voters(&[0, 9]), 1), "it was heard, and then no more");
         let mut unheard = voters(&[0, 0]);

@@ -55,7 +55,7 @@ pub(super) fn register(api: &mut Routes) {
     api.leader(Role::Admin, Kind::Membership, routes!(set_address));
     api.leader(Role::Admin, Kind::Membership, routes!(transfer));
     api.leader(Role::Admin, Kind::Download, routes!(snapshot));
-    // These two must also work without a quorum.
+    // These two routes are served by the receiving master, because they must also work without a quorum.
     api.local(Role::Admin, routes!(snapshot_saved));
     api.local(Role::Admin, routes!(heal_failed));
 }
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn slow_download_releases_its_slot() {
+    async fn backup_download_is_aborted_if_the_caller_stalls_or_reads_below_the_minimum_rate() {
         let size_bytes = 30 * LEAST_BYTES_PER_S as usize;
         let limit = DOWNLOAD_GRACE + Duration::from_secs(30);
         // The caller is slow overall, but accepts each piece within the timeout for one piece.

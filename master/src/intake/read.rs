@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn resent_request_matches_the_digest_that_either_release_stored() {
+    fn retry_matches_a_stored_request_digest_in_canonical_or_as_sent_form() {
         let [canonical, as_sent, other] = [b"a", b"b", b"c"].map(|text| Digest::sha256(text));
         let digests = Digests { canonical, as_sent };
         for (stored, expected) in [

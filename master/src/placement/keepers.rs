@@ -95,7 +95,7 @@ pub(super) struct Keepers<'a> {
 /// How recent a keeper's checks must be to count for a request.
 #[derive(Clone, Copy)]
 pub(super) struct Recency {
-    /// A reread counts from [`REREAD_VALID_MS`] before this time.
+    /// A reread counts unless it finished more than [`REREAD_VALID_MS`] before this time.
     pub first_asked_ms: u64,
     /// The latest check must have started at or after this time.
     pub started_ms: u64,

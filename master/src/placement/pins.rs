@@ -353,7 +353,8 @@ impl<'a> Round<'a> {
                         needs.urgent_jobs.extend(is_urgent.then_some(job));
                         false
                     }
-                    // Do not stage an unconfirmed version: a node without a link would serve it by its name.
+                    // Do not stage a version from a backup until it is confirmed: a node without a link would serve it
+                    // by its name.
                     _ if is_frozen && state.is_unconfirmed_version(name, &version.content.model) => continue,
                     _ if !standing[at].is_used && !state.admits(&version.content.model, node) => continue,
                     Progress::Missing => true,

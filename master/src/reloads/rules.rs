@@ -44,7 +44,8 @@ pub(super) struct Observed<'a> {
     pub foreign: Engines<'a>,
     /// Whether every node in service has had time to report its engines.
     pub is_complete: bool,
-    /// Before cluster version 22, a switch clears [`ReloadSlot::is_started`], so any turn from before may have begun.
+    /// Whether a switch of the pin clears [`ReloadSlot::is_started`], as it does before cluster version 22. Any turn
+    /// that was granted before the switch may then have begun.
     pub forgets_starts: bool,
     pub node: &'a dyn Fn(&NodeId) -> NodeState,
     pub now: Instant,

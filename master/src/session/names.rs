@@ -33,7 +33,8 @@ pub(super) struct RecentNames {
     names: VecDeque<Arc<NodeNames>>,
 }
 
-/// Leaves out the branches and tags that mean an unconfirmed version of a frozen pin, so that nodes keep their own.
+/// Leaves out the branches and tags that refer to an unconfirmed version of a frozen pin, so that nodes keep their own.
+/// A pin is frozen while the version to link comes from a backup and has not been confirmed.
 pub(super) fn withhold_unconfirmed(state: &State, repositories: &mut [Repository]) {
     let frozen = state.pins().filter(|(name, pin)| state.is_frozen(name, pin));
     for model in frozen.flat_map(|(name, _)| state.unconfirmed_versions(name)) {

@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tolerance_needs_a_fully_connected_quorum_after_any_failures() {
+    fn failure_tolerance_counts_only_failures_that_leave_a_fully_connected_quorum() {
         for (healthy, quorum, down, expected) in [
             (1, 1, &[][..], 0),
             (1, 2, &[], 0),

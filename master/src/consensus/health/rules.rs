@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn leader_that_cannot_commit_resigns_only_if_the_others_could() {
+    fn leader_that_cannot_commit_resigns_only_if_the_other_voters_could_commit_without_it() {
         let voters = [[1, 2, 3].into()];
         for (commit_stall_ms, others, down_links, resigns) in [
             (SICK_MS, [0, 0], vec![(1, 2), (3, 1)], true),

@@ -292,7 +292,7 @@ impl Found {
         self
     }
 
-    /// The supplies of a file, or of the whole commit, in the order in which to try them.
+    /// Where a file, or the whole commit, can come from: stored versions or the hub, in the order in which to try them.
     pub fn supplies(&self, path: Option<&str>) -> Vec<Supply<'_>> {
         if let Some((model, has, _)) = self.resigned()
             && path.is_some_and(|path| {
@@ -331,7 +331,7 @@ impl Found {
         tree
     }
 
-    /// [`Self::supplies`] of the commit as the hub has it.
+    /// Like [`Self::supplies`], but for the commit as the hub has it, without preferring a detached signature.
     fn unchanged_supplies(&self, path: Option<&str>) -> Vec<Supply<'_>> {
         let sizes = self.tree.sizes();
         let wanted = match path {

@@ -103,7 +103,7 @@ fn jobs_with_different_seeds_share_one_download() {
 }
 
 #[test]
-fn cancel_stops_what_no_other_job_wants() {
+fn canceling_a_job_stops_only_the_transfers_that_no_other_job_needs() {
     let mut sim = Sim::new(3);
     for i in 0..3 {
         sim.fake(i).paused = true;

@@ -47,7 +47,7 @@ fn job_of_a_node_that_cannot_reach_the_leader_does_not_fail_while_leadership_may
 }
 
 #[test]
-fn restarted_target_resumes() {
+fn restarted_target_completes_its_replication_in_the_same_attempt() {
     let mut sim = Sim::new(3);
     sim.fake(1).paused = true;
     sim.create(0, 0, 0, &[0, 1, 2]);
@@ -106,7 +106,7 @@ fn wiped_node_replicates_again() {
 }
 
 #[test]
-fn space_is_measured_again_before_a_refusal() {
+fn target_is_refused_for_lack_of_space_only_by_its_latest_disk_measurement() {
     let mut sim = Sim::new(2);
     // A node gets any task that its disk could hold, because it may be able to evict.
     let shrink_disk = |sim: &mut Sim| {

@@ -20,7 +20,7 @@ fn sent_lists(sim: &mut Sim) -> BTreeMap<NodeId, (usize, Vec<NodeId>)> {
 }
 
 #[test]
-fn only_holder_is_listed_as_the_seed() {
+fn node_with_the_only_whole_copy_is_marked_as_the_seed_in_peer_lists() {
     let mut sim = Sim::new(5);
     sim.create(0, 0, 0, &[0]);
     sim.settle();
@@ -123,7 +123,7 @@ fn seed_keeps_its_neighbors_when_another_node_finishes() {
 }
 
 #[test]
-fn dead_gateways_are_replaced() {
+fn other_nodes_take_over_a_racks_cross_rack_connections_when_its_gateway_nodes_die() {
     let mut sim = in_racks();
     let rack: BTreeMap<NodeId, usize> = (0..NODES).map(|i| (node(i), i % RACKS)).collect();
     sim.create(0, 0, 0, &(0..NODES).collect::<Vec<_>>());

@@ -42,7 +42,7 @@ fn back_off(sim: &mut Sim, pause_ms: u64) {
 }
 
 #[test]
-fn slow_source_keeps_its_download() {
+fn slow_download_does_not_move_to_another_jobs_source() {
     let mut sim = with_jobs(&Vec::from_iter((0..12).map(|source| (0, source))));
     sim.pass(120_000);
     assert_eq!((downloading(&sim), sim.downloads()), (Some(0), 1));

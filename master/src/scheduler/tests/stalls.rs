@@ -20,7 +20,7 @@ fn is_running(sim: &Sim, on: usize, fence: Fence) -> bool {
 
 /// The node has every byte, on a disk so slow that the checksums take longer than the stall timeout.
 #[test]
-fn checking_existing_bytes_is_progress() {
+fn checksumming_bytes_already_on_disk_restarts_the_stall_timer() {
     let mut sim = with_paused_seed();
     let fence = sim.observed.sessions[&node(0)].sent[&model(0)].fence;
     for checked_bytes in 1..=5 {

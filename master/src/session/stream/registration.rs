@@ -221,7 +221,8 @@ impl Opening {
         if let Some((incarnation, true)) = known
             && !left
         {
-            // Nothing to write, but leadership must be confirmed.
+            // The state already has this registration, so no entry is needed. A quorum must still confirm the
+            // leadership.
             return match self.ctx.consensus.read_index().await {
                 Ok(_) => Ok(incarnation),
                 Err(_) => Err(NoSession::Redirect),
