@@ -287,7 +287,8 @@ fn judge_port(
                     port.mtu.bytes(),
                     port.largest_mtu.bytes()
                 );
-                let remedy = "for more speed, enable jumbo frames (an interface MTU of 4200 or more, on the switches too)";
+                let remedy =
+                    "jumbo frames are faster: set an MTU of 4200 or more on the interface and the switches";
                 find("mtu", false, problem, remedy);
             }
             port.mtu
