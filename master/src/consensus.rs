@@ -208,7 +208,7 @@ pub enum StartError {
     #[error("{0}")]
     TooOld(Arc<str>),
     /// openraft failed.
-    #[error("Raft does not start: {0}")]
+    #[error("cannot start Raft: {0}")]
     Raft(String),
 }
 
@@ -564,20 +564,20 @@ async fn start_on_runtime(
         })),
         (_, false) if only_vote => {
             tracing::warn!(
-                "this data folder has a vote but no log: this master stopped while its cluster was being made. If the \
-                 others have a leader, it fills this folder by itself. {}",
+                "this data directory has a vote but no log: this master stopped while its cluster was being created. \
+                 If the other masters have a leader, it will send this master the log. {}",
                 bootstrap::REMAKE
             );
             None
         }
         (true, false) => {
-            tracing::info!("--bootstrap has nothing to do: this data folder belongs to a cluster already");
+            tracing::info!("--bootstrap has nothing to do: this data directory belongs to a cluster already");
             None
         }
         (false, true) => {
             tracing::info!(
-                "this data folder is empty: waiting to be added to a cluster (`mooncakectl cluster add`; to make a new one, start \
-                 all masters with --bootstrap)"
+                "this data directory is empty: waiting to be added to a cluster (`mooncakectl cluster add`; to \
+                 create a new one, start all masters with --bootstrap)"
             );
             Some(tokio::spawn(async move {
                 bootstrap::wait_to_be_added(&raft, &shared).await
@@ -678,7 +678,7 @@ fn watch_failure(
             reason = async {
                 match stopped.wait_for(Option::is_some).await.map(|reason| reason.clone()) {
                     Ok(Some(reason)) => reason,
-                    _ => "Raft is gone".into(),
+                    _ => "the Raft task has exited".into(),
                 }
             } => storage.get().map_or_else(
                 || format!("Raft stopped: {reason}").into(),

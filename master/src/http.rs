@@ -124,7 +124,7 @@ async fn method_not_allowed(request: Request) -> ApiError {
     let (parts, body) = request.into_parts();
     body::refuse(&parts.headers, body).await;
     let detail = format!(
-        "{} is not allowed on {}; the Allow header names what is",
+        "{} is not allowed on {}; the Allow header lists the allowed methods",
         cut(parts.method.as_str()),
         cut(parts.uri.path())
     );
@@ -153,7 +153,7 @@ async fn around(State(ctx): State<Arc<MasterContext>>, mut request: Request, nex
     let admitted = checked
         .and_then(|()| forward::check_recipient(&ctx, request.headers()))
         .and_then(|()| {
-            let detail = "this master serves as many requests as it can; retry the request later";
+            let detail = "this master has reached its limit of concurrent requests; retry the request later";
             let permit = (!probe).then(|| permits.clone().try_acquire_owned()).transpose();
             permit.map_err(|_| ApiError::new(ProblemCode::Overloaded, detail))
         });
@@ -206,7 +206,7 @@ async fn caught(handler: impl Future<Output = Response>) -> Response {
                 .or_else(|| panic.downcast_ref::<&str>().copied());
             // The panic is logged as an error when the `ApiError` becomes a response.
             let detail = format!(
-                "the handler of this request panicked: {}; this is a fault of the program, please report it",
+                "the handler of this request panicked: {}; this is a bug, please report it",
                 cut(text.unwrap_or("it did not say why"))
             );
             ApiError::new(ProblemCode::Internal, detail).into_response()

@@ -61,22 +61,23 @@ const EPOCH_WINDOW_S: u64 = 3600;
 /// the epoch of every earlier recovery, even of one that this state does not know.
 fn next_epoch(flags: &EpochFlags, current: u64, now_s: u64) -> Result<u64, String> {
     let least = current.checked_add(1).ok_or_else(|| {
-        format!("the state has the recovery epoch {current}, above which there is none: nodes can be told of no new life")
+        format!("the state has the recovery epoch {current}, which is the highest possible value and cannot be raised")
     })?;
     let Some(epoch) = flags.recovery_epoch else {
         return Ok(now_s.max(least));
     };
     if epoch < least {
         return Err(format!(
-            "--recovery-epoch {epoch} is not above {current}, the epoch of the state: nodes would not obey it. Leave the \
-             flag out, or give the time in seconds (date +%s)"
+            "--recovery-epoch {epoch} is not above {current}, the epoch of the state: nodes would not accept it. \
+             Omit the flag, or give the time in seconds (date +%s)"
         ));
     }
     if epoch.abs_diff(now_s) > EPOCH_WINDOW_S && !flags.force_epoch {
         return Err(format!(
-            "--recovery-epoch {epoch} is more than an hour from now ({now_s}): a line from an earlier restore? Nodes tell \
-             one life of a cluster from another by this number alone, so no two may have the same. Take the time in seconds \
-             now (date +%s), the same for all masters of this restore; if it has to be this one, add --force-epoch"
+            "--recovery-epoch {epoch} is more than an hour from now ({now_s}). Was it copied from an earlier \
+             restore? Nodes distinguish restores and recoveries by this number alone, so each needs its own. Give \
+             the current time in seconds (date +%s), the same on all masters of this restore. To use this value \
+             anyway, add --force-epoch"
         ));
     }
     Ok(epoch)
@@ -127,7 +128,11 @@ mod tests {
         assert_eq!(next(None, 0, 5_000), Ok(5_000));
         assert_eq!(next(None, 6_000, 5_000), Ok(6_001), "the clock went back");
         assert_eq!(next(None, u64::MAX - 1, 5_000), Ok(u64::MAX));
-        assert!(next(None, u64::MAX, 5_000).unwrap_err().contains("no new life"));
+        assert!(
+            next(None, u64::MAX, 5_000)
+                .unwrap_err()
+                .contains("cannot be raised")
+        );
         assert_eq!(next(Some(5_008), 7, 5_000), Ok(5_008));
         assert!(next(Some(7), 7, 7).unwrap_err().contains("date +%s"));
     }

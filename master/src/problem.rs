@@ -52,7 +52,7 @@ impl ApiError {
         let errors = faults.into_vec();
         let detail = match errors.as_slice() {
             [one] => format!("{}: {}", one.pointer, one.detail),
-            many => format!("{} faults, listed in `errors`", many.len()),
+            many => format!("{} validation errors, listed in `errors`", many.len()),
         };
         Self::new(ProblemCode::InvalidRequest, detail).with_errors(errors)
     }
@@ -164,7 +164,7 @@ impl From<ProposeError> for ApiError {
             ProposeError::OutcomeUnknown { reason } => Self::outcome_unknown(&reason),
             ProposeError::Overloaded => Self::new(
                 ProblemCode::Overloaded,
-                "too many writes wait for the log; retry the request later",
+                "too many writes are waiting to be committed; retry the request later",
             ),
             error @ ProposeError::TooLarge { .. } => Self::new(ProblemCode::Internal, error.to_string()),
         }

@@ -53,7 +53,7 @@ pub(crate) async fn put_blob(ctx: &MasterContext, bytes: &[u8]) -> Result<(), Ap
                 Reply::Done => Ok(()),
                 Reply::Overloaded { detail } => Err(ApiError::new(ProblemCode::Overloaded, detail)),
                 other => {
-                    let detail = format!("the state machine answered {other:?} to a part of the manifest");
+                    let detail = format!("the state machine returned {other:?} for a part of the manifest");
                     Err(ApiError::new(ProblemCode::Internal, detail))
                 }
             }
@@ -95,7 +95,7 @@ pub(crate) async fn propose_chain(ctx: &MasterContext, chain: Vec<Entry>) -> Out
             }
             Err(error) => {
                 ctx.metrics.proposal(name, "unsettled");
-                tracing::debug!(command = name, %error, "a command was not settled");
+                tracing::debug!(command = name, %error, "a command was not accepted, or its outcome is unknown");
                 outcome.unsettled.push(command);
                 // The rest of the chain must not overtake this command.
                 outcome.unsettled.extend(chain);
@@ -133,7 +133,11 @@ fn log_refusal(command: &Mutation, reply: &Reply) {
         Reply::ModelNotFound => tracing::debug!(command = command.name(), "the model was deleted"),
         Reply::NodeDraining(node) => tracing::debug!(command = command.name(), %node, "the node is draining"),
         Reply::Stale { detail } | Reply::ModelInUse { detail } => {
-            tracing::debug!(command = command.name(), detail, "the state had moved on")
+            tracing::debug!(
+                command = command.name(),
+                detail,
+                "the command no longer applies to the state"
+            )
         }
         Reply::UnknownNodes(_) => tracing::debug!(command = command.name(), "a node was removed"),
         // The planner and the sessions only propose what the state allows.
@@ -206,7 +210,7 @@ fn log_applied(ctx: &MasterContext, command: &Mutation) {
             tracing::info!(pin = name, %model, "switched a pin to its update")
         }
         Mutation::EvictExpendable { model, node, .. } => {
-            tracing::info!(%model, %node, "evicting a copy that needs no other")
+            tracing::info!(%model, %node, "evicting an expendable copy, which need not exist on another node")
         }
         Mutation::AdoptModel { model, node, .. } => {
             tracing::info!(%model, %node, "recorded a model that the masters did not know")

@@ -97,7 +97,7 @@ async fn lead(ctx: &MasterContext) {
         if let Some(frozen) = frozen_for(began.elapsed(), accounted, tick) {
             tracing::warn!(
                 stood_ms = frozen.as_millis() as u64,
-                "this process stood still: the nodes get a new reconnect window"
+                "this process stalled: the nodes get a new reconnect window"
             );
             ctx.metrics.stalls.inc();
             ctx.sessions.facts_mut().observed.begin_again(ctx.now_ms());
@@ -161,7 +161,7 @@ async fn cycle(
         let mut facts = ctx.sessions.facts_mut();
         (facts.observed.cut_off, facts.observed.is_bypassed) = reach;
         for node in facts.close_lost(&ctx.consensus.state(), Instant::now(), ctx.options.suspect_after) {
-            tracing::info!(%node, "the session did not come back");
+            tracing::info!(%node, "the node did not reconnect after its session ended");
         }
         facts.take_pending()
     };
@@ -227,7 +227,11 @@ async fn send(ctx: &MasterContext, assignments: Vec<(NodeId, Order)>, now_ms: u6
             tokio::time::sleep(BATCH_PAUSE).await;
         }
         if !ctx.sessions.facts_mut().send(&task.0, &order, now_ms) {
-            tracing::debug!(node = %task.0, model = %order.model, "an order found no room; it is planned again");
+            tracing::debug!(
+                node = %task.0,
+                model = %order.model,
+                "cannot queue a task assignment for the node; it will be retried"
+            );
             held_back.insert(task);
         }
     }

@@ -51,9 +51,9 @@ pub enum RunError {
     TooOld(Arc<str>),
     /// `--max-cluster-version` would keep the cluster at a version that this release does not serve.
     #[error(
-        "--max-cluster-version is {hold} and the data directory is at cluster version {stored}, but this release needs \
-         {MIN_CLUSTER_VERSION}. Nothing was changed. Set the hold to {MIN_CLUSTER_VERSION} or remove it, after which no release \
-         before 0.6.0 can open the data, or start the old program again"
+        "--max-cluster-version is {hold} and the data directory is at cluster version {stored}, but this release \
+         needs {MIN_CLUSTER_VERSION}. Nothing was changed. Set the flag to {MIN_CLUSTER_VERSION} or remove it, after \
+         which no release before 0.6.0 can open the data, or start the old program again"
     )]
     HoldTooLow {
         /// The flag's value.
@@ -327,15 +327,16 @@ fn initial_cluster(
         if own != advertised {
             tracing::info!(
                 initial_cluster = ?own, listening = ?advertised,
-                "--initial-cluster gives this master another address than it listens on: the others will dial the former"
+                "--initial-cluster gives this master another address than it listens on: the other masters will \
+                 connect to the one in --initial-cluster"
             );
         }
         return Ok(config.initial_cluster.clone());
     }
     if config.bootstrap && (unspecified(&advertised.rpc) || unspecified(&advertised.http)) {
         return Err(RunError::Setup(
-            "--bootstrap makes a cluster of this master alone, but nobody can dial 0.0.0.0: give --advertise-rpc-address and \
-             --advertise-http-address, or --initial-cluster"
+            "--bootstrap makes a cluster of this master alone, but other hosts cannot connect to 0.0.0.0: give \
+             --advertise-rpc-address and --advertise-http-address, or --initial-cluster"
                 .into(),
         ));
     }
@@ -412,7 +413,7 @@ fn listen(
                 format!("another process has this port (`ss -ltnp` shows which); stop it, or change {flags}")
             }
             io::ErrorKind::AddrNotAvailable => format!("this machine has no such address; correct {flags}"),
-            io::ErrorKind::PermissionDenied => format!("ports below 1024 need rights; change {flags}"),
+            io::ErrorKind::PermissionDenied => format!("ports below 1024 need privileges; change {flags}"),
             _ => format!("correct {flags}"),
         };
         format!("cannot listen on {address} ({what}): {error}: {advice}")

@@ -138,13 +138,13 @@ impl Serving {
             threads.handle(),
         );
         tasks.spawn(vital(
-            "the watch on changes",
+            "the task that watches state changes",
             ctx.clone().watch_changes(rest.clone()).map(Ok),
             rest.clone(),
             failing.clone(),
         ));
         tasks.spawn(vital(
-            "the watch on the leader",
+            "the task that watches the leadership",
             ctx.clone().watch_leader(rest.clone()).map(Ok),
             rest.clone(),
             failing.clone(),

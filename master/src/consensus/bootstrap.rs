@@ -25,8 +25,9 @@ use crate::config::MemberAddress;
 /// The probe interval while masters are missing.
 const RETRY: Duration = Duration::from_millis(250);
 /// The remedy for an interrupted bootstrap.
-pub(crate) const REMAKE: &str = "If no master of this cluster ever led (each of them says that its data folder is empty, \
-     or has a vote but no log), stop them all, delete their data folders and start them again with --bootstrap";
+pub(crate) const REMAKE: &str = "If this cluster never had a leader (every master says that its data directory is \
+     empty, or has a vote but no log), stop them all, delete their data directories and start them again with \
+     --bootstrap";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval between log messages about missing masters.
 const REPORT_EVERY: Duration = Duration::from_secs(10);
@@ -36,10 +37,11 @@ const REPORT_EVERY: Duration = Duration::from_secs(10);
 pub enum BootstrapError {
     /// The existing cluster has this master's id with a different disk id.
     #[error(
-        "master {by} (disk {by_disk}) says that this cluster exists and that master {id} has disk {known}, but this data \
-         folder holds the new disk {found}. A wiped master must come back as a new id: remove master {id} from the cluster, \
-         and start this one with a new --node-id and an empty --data-dir, or put its old data folder back. (If master {by} \
-         is left over from before a restore or a recovery, stop that one instead and delete its data folder)"
+        "master {by} (disk {by_disk}) says that this cluster exists and that master {id} has disk {known}, but this \
+         data directory holds the new disk {found}. A wiped master must come back as a new id: remove master {id} \
+         from the cluster, and start this one with a new --node-id and an empty --data-dir, or put its old data \
+         directory back. (If master {by} is left over from before a restore or a recovery, stop that one instead and \
+         delete its data directory)"
     )]
     Wiped {
         /// This master's id.
@@ -80,7 +82,7 @@ pub enum BootstrapError {
     #[error("initialising the cluster failed: {0}")]
     Raft(String),
     /// Consensus stopped.
-    #[error("this master stops")]
+    #[error("this master is shutting down")]
     Stopped,
 }
 
@@ -251,20 +253,20 @@ fn judge(
                 });
             }
             waiting.push(format!(
-                "the log from the cluster that master {id} belongs to already"
+                "master {id} already belongs to the cluster, whose leader has yet to send this master the log"
             ));
             continue;
         }
         if !answer.bootstrapping {
             waiting.push(format!(
-                "master {id} runs, but without --bootstrap, or its data folder has a vote and no log, since an earlier \
-                 bootstrap was cut off. {REMAKE}"
+                "master {id} runs, but without --bootstrap, or its data directory has a vote and no log, because an \
+                 earlier bootstrap was interrupted. {REMAKE}"
             ));
             continue;
         }
         if answer.initial_cluster != own_list {
             waiting.push(format!(
-                "master {id} was started with another --initial-cluster: give all the same"
+                "master {id} was started with another --initial-cluster: give every master the same list"
             ));
             continue;
         }
@@ -377,7 +379,7 @@ mod tests {
         let why = wait([Ok(without_flag), Ok(pristine(3))]);
         assert!(why.contains("without --bootstrap"), "{why}");
         assert!(
-            why.contains("a vote and no log") && why.contains("delete their data folders"),
+            why.contains("a vote and no log") && why.contains("delete their data directories"),
             "{why}"
         );
         let other_list = pb::ProbeResponse {

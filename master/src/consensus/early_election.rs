@@ -109,7 +109,7 @@ impl LeaderMonitor {
 
     /// Checks that the leader elected by `vote` appears dead to this master. An error gives the reason why it does not.
     pub(crate) async fn witness(&self, vote: &Vote) -> Result<Witness, &'static str> {
-        let (followed, membership) = self.followed().ok_or("follows no leader as a voter")?;
+        let (followed, membership) = self.followed().ok_or("is not a voter, or follows no leader")?;
         if followed != *vote {
             return Err("follows another leader");
         }
@@ -129,7 +129,7 @@ impl LeaderMonitor {
             Some(flushed) if flushed.vote == *vote => Ok(Witness {
                 last_log_id: flushed.last_log_id,
             }),
-            _ => Err("has nothing of this leader on its disk, or follows another one by now"),
+            _ => Err("has synced nothing from this leader to its disk, or now follows another one"),
         }
     }
 

@@ -83,7 +83,7 @@ pub struct Proposed {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// This master is not the leader, so nothing was appended.
-    #[error("this master does not lead{}", known(.leader))]
+    #[error("this master is not the leader{}", known(.leader))]
     NotLeader {
         /// The leader, if known.
         leader: Option<Master>,
@@ -95,7 +95,7 @@ pub enum ProposeError {
         reason: String,
     },
     /// Nothing was appended: the proposal queue is full.
-    #[error("too many commands wait for the log; try again")]
+    #[error("too many commands are waiting to be committed; try again")]
     Overloaded,
     /// Nothing was appended: the command exceeds [`MAX_COMMAND_BYTES`].
     #[error("the command has {bytes} bytes, the limit is {MAX_COMMAND_BYTES}")]
@@ -104,7 +104,7 @@ pub enum ProposeError {
         bytes: usize,
     },
     /// Nothing was appended: this master is shutting down.
-    #[error("this master stops")]
+    #[error("this master is shutting down")]
     Stopped,
 }
 
@@ -112,7 +112,7 @@ pub enum ProposeError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     /// This master is not the leader.
-    #[error("this master does not lead{}", known(.leader))]
+    #[error("this master is not the leader{}", known(.leader))]
     NotLeader {
         /// The leader, if known.
         leader: Option<Master>,
@@ -124,10 +124,10 @@ pub enum ReadError {
     #[error("the state has not caught up with the log in time")]
     Behind,
     /// Too many reads are already waiting.
-    #[error("too many reads wait; try again")]
+    #[error("too many reads are waiting for a quorum; try again")]
     Overloaded,
     /// This master is shutting down.
-    #[error("this master stops")]
+    #[error("this master is shutting down")]
     Stopped,
 }
 
@@ -153,8 +153,8 @@ pub enum NotReady {
     },
     /// The state is still as a release before 0.6.0 left it, or the cluster is being formed.
     #[error(
-        "the cluster is at version {version}, and this release serves from {MIN_CLUSTER_VERSION}. If that lasts, restart the \
-         masters without --max-cluster-version"
+        "the cluster is at version {version}, but this release needs at least {MIN_CLUSTER_VERSION}. If this \
+         persists, restart the masters without --max-cluster-version"
     )]
     OldClusterVersion {
         /// The version of this master's state.
@@ -171,7 +171,7 @@ pub enum NotReady {
 pub(super) fn known(leader: &Option<Master>) -> String {
     leader
         .as_ref()
-        .map_or_default(|master| format!("; master {} does ({})", master.id, master.http_address))
+        .map_or_default(|master| format!("; the leader is master {} ({})", master.id, master.http_address))
 }
 
 /// A cheap copy of the state at one log entry, so that readers never delay applying entries.
@@ -311,7 +311,7 @@ impl Handle {
             }
             Ok(Ok(Err(error))) => Err(classify(error)),
             Ok(Err(_)) => Err(ProposeError::OutcomeUnknown {
-                reason: "this master stops".into(),
+                reason: "this master is shutting down".into(),
             }),
             Err(_) => Err(ProposeError::OutcomeUnknown {
                 reason: format!(
@@ -634,7 +634,7 @@ fn classify(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Propo
         },
         // The entry may have been appended just before Raft stopped.
         RaftError::Fatal(Fatal::Stopped) => ProposeError::OutcomeUnknown {
-            reason: "this master stops".into(),
+            reason: "this master is shutting down".into(),
         },
         RaftError::Fatal(fatal) => ProposeError::OutcomeUnknown {
             reason: fatal.to_string(),

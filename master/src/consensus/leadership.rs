@@ -131,7 +131,7 @@ pub(crate) fn spawn(raft: &MasterRaft, reader: StateReader, shared: Arc<Shared>)
             };
             if gone {
                 stopped_tx.send_if_modified(|stopped| {
-                    stopped.get_or_insert_with(|| "Raft is gone".into());
+                    stopped.get_or_insert_with(|| "the Raft task has exited".into());
                     true
                 });
                 return;
@@ -154,7 +154,7 @@ fn log_change(last: &Leadership, now: &Leadership, elected: &mut Option<(u64, In
         tracing::info!(
             term = now.term,
             after_ms = since,
-            "leading: everything acknowledged before is applied"
+            "serving as leader: all previously acknowledged writes are applied"
         );
     }
     if last.is_leader && !now.is_leader {

@@ -49,7 +49,7 @@ pub struct Changed {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
     /// This master is not the leader.
-    #[error("this master does not lead")]
+    #[error("this master is not the leader")]
     NotLeader {
         /// The leader, if known.
         leader: Option<Master>,
@@ -76,7 +76,7 @@ pub enum ChangeError {
     #[error("{0}")]
     OutcomeUnknown(String),
     /// This master is shutting down.
-    #[error("this master stops")]
+    #[error("this master is shutting down")]
     Stopped,
 }
 
@@ -86,8 +86,8 @@ impl Handle {
             .map_err(|why| ChangeError::Conflict(format!("the address '{rpc_address}': {why}")))?;
         self.inner.peers.ask(rpc_address, PROBE_TIMEOUT).await.map_err(|why| {
             ChangeError::Unreachable(format!(
-                "no master responds at {rpc_address}: {why}. Is mooncake_master started there, is this its RPC port, and \
-                 have both the same --cluster-id and --cluster-secret-file?"
+                "no master responds at {rpc_address}: {why}. Is mooncake_master started there, is this its RPC port, \
+                 and do both masters have the same --cluster-id and --cluster-secret-file?"
             ))
         })
     }

@@ -53,8 +53,8 @@ pub(super) fn judge_new(
     }
     if answer.initialised && !is_interrupted_addition(answer, members) {
         return conflict(format!(
-            "the data folder of master {id} at {rpc_address} belongs to a cluster already (or did, before it was removed \
-             from it): stop it, and start it with an empty --data-dir"
+            "the data directory of master {id} at {rpc_address} belongs to a cluster already (or did, before it was \
+             removed from it): stop it, and start it with an empty --data-dir"
         ));
     }
     if members.len() >= MAX_MEMBERS {
@@ -80,7 +80,7 @@ pub(super) fn judge_new(
         .is_ok_and(|address| address.ip().is_unspecified())
     {
         return conflict(format!(
-            "master {id} says that its HTTP address is {http}, which nobody can dial: start it with \
+            "master {id} says that its HTTP address is {http}, which other hosts cannot connect to: start it with \
              --advertise-http-address HOST:PORT"
         ));
     }
@@ -91,7 +91,7 @@ pub(super) fn judge_new(
         .find(|member| member.http_address == *http && member.rpc_address != rpc_address)
     {
         return conflict(format!(
-            "master {} is a member with the address {http}: give each master its own",
+            "master {} is a member with the address {http}: give each master its own address",
             other.id
         ));
     }
@@ -211,7 +211,8 @@ pub(super) fn judge_promotion(id: NodeId, members: &[Member], me: NodeId) -> Res
     }
     if member.lag.is_none_or(|lag| lag > MAX_READY_LAG) {
         return Err(ChangeError::Behind(format!(
-            "master {id} is still catching up: it is {} log entries behind, and can vote from {MAX_READY_LAG} or fewer",
+            "master {id} is still catching up: it is {} log entries behind, and can be promoted once it is at most \
+             {MAX_READY_LAG} behind",
             entries(&member.lag)
         )));
     }

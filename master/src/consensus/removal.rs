@@ -38,11 +38,11 @@ pub(crate) fn check_note(data_dir: &Path) -> Result<(), String> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         // A note that mentions its own file already states the remedy.
         Ok(text) if text.contains(&format!("`{NOTE_FILE}`")) => {
-            Err(format!("data folder {}: {}", data_dir.display(), text.trim()))
+            Err(format!("data directory {}: {}", data_dir.display(), text.trim()))
         }
         Ok(text) => Err(format!(
-            "data folder {}: {}. Move it away; to take this machine into the cluster again, start it with a new --node-id \
-             and an empty --data-dir and add it (`mooncakectl cluster add`)",
+            "data directory {}: {}. Move the directory away; to return this machine to the cluster, start it with a \
+             new --node-id and an empty --data-dir and add it (`mooncakectl cluster add`)",
             data_dir.display(),
             text.trim()
         )),

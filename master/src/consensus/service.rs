@@ -95,7 +95,8 @@ impl Service {
         if let Some(reason) = &*self.shared.dismissed.borrow() {
             return Err(Status::failed_precondition(reason));
         }
-        let route = route.ok_or_else(|| Status::invalid_argument("the call has no route"))?;
+        let route = route
+            .ok_or_else(|| Status::invalid_argument("the call does not name its sender and recipient"))?;
         let metrics = self.raft.metrics();
         let membership = Arc::clone(&metrics.borrow_watched().membership_config);
         judge(&self.shared.identity, peer, route, membership.membership()).map_err(|refusal| {
@@ -201,7 +202,9 @@ pub(super) fn purpose_is_raft<T>(request: &Request<T>) -> Result<&PeerInfo, Stat
             "this connection was opened for {:?}, Raft calls need one that was opened for Raft",
             peer.purpose
         ))),
-        None => Err(Status::permission_denied("the connection opened without a hello")),
+        None => Err(Status::permission_denied(
+            "the connection opened without a handshake",
+        )),
     }
 }
 
@@ -255,17 +258,19 @@ fn judge(
         // This master's own cluster knows its disk, so the caller belongs to another.
         let (caller, me) = (route.from_id, identity.node_id);
         return Err(Refusal::Caller(format!(
-            "master {caller} (disk {}) knows master {me} by disk {}, but it has disk {} and another cluster. If master {me} was \
-             restored or recovered on purpose, master {caller} belongs to an old life of this cluster (an earlier recovery epoch). Stop master {caller} and \
-             delete its data directory only in that case; otherwise stop master {me}",
+            "master {caller} (disk {}) knows master {me} by disk {}, but it has disk {} and another cluster. If \
+             master {me} was restored or recovered on purpose, master {caller} belongs to a previous recovery epoch \
+             of this cluster. Stop master {caller} and delete its data directory only in that case; otherwise stop \
+             master {me}",
             route.from_disk_id, route.to_disk_id, identity.disk_id,
         )));
     }
     if route.to_disk_id != identity.disk_id {
         let message = format!(
-            "the cluster knows master {} with disk {}, but its data folder now holds disk {}: a wiped or exchanged disk \
-             has forgotten what the old one promised, so this master must come back as a new id (remove master {} from \
-             the cluster, then start it with a new --node-id and an empty --data-dir), or with its old data folder",
+            "the cluster knows master {} with disk {}, but its data directory now holds disk {}: a wiped or \
+             exchanged disk lacks the votes and log entries of the old one, so this master must come back as a new \
+             id (remove master {} from the cluster, then start it with a new --node-id and an empty --data-dir), or \
+             with its old data directory",
             identity.node_id, route.to_disk_id, identity.disk_id, identity.node_id
         );
         let taken_for = TakenFor {
@@ -292,7 +297,7 @@ async fn blocking<T: Send + 'static>(
 }
 
 fn stopped(error: impl std::fmt::Display) -> Status {
-    Status::unavailable(format!("this master stops: {error}"))
+    Status::unavailable(format!("this master is shutting down: {error}"))
 }
 
 fn raft_stopped(error: RaftError<mooncake_raft_store::TypeConfig>) -> Status {
@@ -382,12 +387,12 @@ impl raft_server::Raft for Service {
         let (metadata, extensions, mut frames) = request.into_parts();
         let first = tokio::time::timeout(FRAME_TIMEOUT, frames.message())
             .await
-            .map_err(|_| Status::deadline_exceeded("the snapshot's header does not come"))??;
+            .map_err(|_| Status::deadline_exceeded("timed out waiting for the snapshot's header"))??;
         let Some(pb::SnapshotFrame {
             part: Some(Part::Header(header)),
         }) = first
         else {
-            return Err(Status::invalid_argument("a snapshot begins with its header"));
+            return Err(Status::invalid_argument("a snapshot must begin with its header"));
         };
         self.check(
             &Request::from_parts(metadata, extensions, ()),
@@ -405,7 +410,7 @@ impl raft_server::Raft for Service {
         let _one = self
             .incoming
             .try_acquire()
-            .map_err(|_| Status::resource_exhausted("this master receives a snapshot already"))?;
+            .map_err(|_| Status::resource_exhausted("this master is already receiving a snapshot"))?;
         tracing::info!(
             from = header.route.as_ref().map(|r| r.from_id),
             size_bytes = header.size_bytes,

@@ -24,7 +24,7 @@ const ELECTION_SYNCS: Duration = Duration::from_secs(4);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
     /// This master is not the leader.
-    #[error("this master does not lead{}", known(.leader))]
+    #[error("this master is not the leader{}", known(.leader))]
     NotLeader {
         /// The leader, if known.
         leader: Option<Master>,
@@ -65,7 +65,7 @@ pub enum TransferError {
     #[error("leadership did not move within {} ms", .0.as_millis())]
     TimedOut(Duration),
     /// This master is shutting down.
-    #[error("this master stops")]
+    #[error("this master is shutting down")]
     Stopped,
 }
 

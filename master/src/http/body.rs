@@ -117,8 +117,8 @@ impl Pace {
             }
             Err(_) => {
                 let detail = format!(
-                    "only {got} bytes of the body came within {:.0} s; a body begins within {} s, may pause for {} s, and \
-                     take {} s and one more for each MiB in all",
+                    "only {got} bytes of the body came within {:.0} s; a body must begin within {} s, pause for at \
+                     most {} s, and finish within {} s plus 1 s per 128 KiB",
                     self.began.elapsed().as_secs_f64(),
                     FIRST_BYTE.as_secs(),
                     self.grace.as_secs(),
@@ -144,7 +144,7 @@ impl BodyBudget {
             Ok(Ok(permit)) => Ok(permit),
             _ => Err(ApiError::new(
                 ProblemCode::Overloaded,
-                "this master holds as many bytes of request bodies as it can; retry the request later",
+                "this master has reached its memory limit for request bodies; retry the request later",
             )),
         }
     }

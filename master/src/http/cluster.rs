@@ -139,8 +139,8 @@ async fn transfer(
     JsonBody(wish, _): JsonBody<TransferLeadership>,
 ) -> Result<Response, ApiError> {
     if wish.to.is_none() && wish.from.is_none() {
-        let detail = "name `to`, who shall lead, or `from`, who shall lead no more: without either a repeated request \
-                      would move leadership twice";
+        let detail = "give `to` (the next leader) or `from` (the master that must stop leading): without either, a \
+             retry would transfer leadership twice";
         return Err(ApiError::new(ProblemCode::InvalidRequest, detail));
     }
     // This handler runs on the leader, so `me` is the current leader.
@@ -162,7 +162,7 @@ async fn transfer(
 }
 
 fn transfer_error(error: TransferError) -> ApiError {
-    let refusal = format!("leadership was not handed over: {error}");
+    let refusal = format!("leadership was not transferred: {error}");
     match error {
         TransferError::NotLeader { .. } | TransferError::Stopped => ApiError::not_leader(),
         TransferError::BadTarget(_) => ApiError::new(ProblemCode::MemberNotFound, error.to_string()),
@@ -176,7 +176,7 @@ fn transfer_error(error: TransferError) -> ApiError {
         }
         TransferError::TimedOut(_) => ApiError::new(
             ProblemCode::MemberUnreachable,
-            format!("{error}: is the other master up and close behind the log? See the cluster's status"),
+            format!("{error}: is the other master up and caught up with the log? See the cluster's status"),
         ),
     }
 }
@@ -249,7 +249,7 @@ async fn snapshot(State(ctx): Context) -> Result<Response, ApiError> {
     })
     .await?;
     let (index, size_bytes) = (made.index, made.size_bytes);
-    tracing::info!(index, size_bytes, "a backup is taken");
+    tracing::info!(index, size_bytes, "sending a backup");
     let (pieces, stream) = mpsc::channel::<Result<Bytes, !>>(2);
     tokio::spawn(async move {
         let _permit = permit;
@@ -320,7 +320,7 @@ async fn send(
             Ok(Ok(())) => {}
             Ok(Err(_)) => return Err("the caller went away"),
             Err(_) if patience == until => return Err("the caller is too slow"),
-            Err(_) => return Err("the caller stood still"),
+            Err(_) => return Err("the caller stopped reading"),
         }
     }
     Ok(())
@@ -360,7 +360,10 @@ mod tests {
         assert_eq!(after, limit);
         assert!(bytes < size_bytes);
         let (ended, after, _) = taken_every(PIECE_PATIENCE * 2, size_bytes).await;
-        assert_eq!((ended, after), (Err("the caller stood still"), PIECE_PATIENCE));
+        assert_eq!(
+            (ended, after),
+            (Err("the caller stopped reading"), PIECE_PATIENCE)
+        );
         // The caller reads slightly faster than the minimum rate.
         let (ended, _, bytes) = taken_every(Duration::from_millis(1900), size_bytes).await;
         assert_eq!((ended, bytes), (Ok(()), size_bytes));

@@ -28,9 +28,9 @@ impl IntoResponse for ApiError {
         let problem = *self.problem;
         let status = StatusCode::from_u16(problem.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         if status.is_server_error() && problem.code == ProblemCode::Internal {
-            tracing::error!(code = ?problem.code, detail = %problem.detail, "answering an internal error");
+            tracing::error!(code = ?problem.code, detail = %problem.detail, "responding with an internal error");
         } else {
-            tracing::debug!(code = ?problem.code, detail = %problem.detail, "answering a problem");
+            tracing::debug!(code = ?problem.code, detail = %problem.detail, "responding with an error");
         }
         let retry = matches!(
             status,

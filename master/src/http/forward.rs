@@ -77,7 +77,7 @@ const MIN_INDEX_WAIT: Duration = Duration::from_secs(2);
 /// Largest body where the API expects none.
 const MAX_EMPTY_BODY_BYTES: usize = 64 << 10;
 const STALLED: &str =
-    "this master has stalled for seconds since the request arrived, so its caller may have moved on";
+    "this master has stalled for seconds since the request arrived, so its caller may have given up";
 
 /// The largest body of a prune request, which is enough to name about 25,000 versions.
 const MAX_PRUNE_BYTES: usize = 4 << 20;
@@ -206,7 +206,8 @@ async fn dispatch(
     }
     if let (true, Consistency::Stale { min_index }) = (kind.is_read(), consistency) {
         if ctx.consensus.may_have_rival() {
-            let detail = "this master was restored or recovered, and is checking for its former cluster; ask another one, or later";
+            let detail = "this master was restored or recovered, and is checking for its former cluster; ask another \
+                 master, or retry later";
             return Err(ApiError::new(ProblemCode::NotCaughtUp, detail));
         }
         wait_applied(ctx, min_index).await?;
@@ -286,7 +287,7 @@ async fn dispatch(
                     return Err(given_up(&ctx.slots, kind, maybe_done, &last, &prepared, &parts).await);
                 }
                 Err(ReadError::Overloaded) => {
-                    let detail = "too many reads wait for the quorum; retry the request later";
+                    let detail = "too many reads are waiting for a quorum; retry the request later";
                     return Err(ApiError::new(ProblemCode::Overloaded, detail));
                 }
                 // The master that forwarded the request holds it until there is a leader.
@@ -363,7 +364,9 @@ async fn dispatch(
             }
             Decision::Wait => {}
             Decision::Refuse => {
-                let detail = format!("master {own_id} does not lead, and the request was passed on once");
+                let detail = format!(
+                    "master {own_id} is not the leader, and the request has already been forwarded once"
+                );
                 return Err(ApiError::new(ProblemCode::NoLeader, detail));
             }
         }
@@ -518,7 +521,7 @@ async fn wait_applied(ctx: &MasterContext, min_index: u64) -> Result<(), ApiErro
         _ => {
             let applied = ctx.consensus.state().applied_index;
             let detail = format!(
-                "this master has applied index {applied}, min_index is {min_index}; ask another one, or later"
+                "this master has applied index {applied}, min_index is {min_index}; ask another master, or retry later"
             );
             Err(ApiError::new(ProblemCode::NotCaughtUp, detail))
         }

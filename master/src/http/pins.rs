@@ -521,7 +521,10 @@ async fn delete(
     access.acts_on(&pin.current.content.model);
     access.check_pin_team(&state, &name)?;
     if access.scope().is_some() && state.pin_owner(&name).is_some() {
-        return Err(access.denied("is scoped, and cannot delete a pin that has an owner. Delete it there"));
+        return Err(access.denied(
+            "is scoped, and cannot delete a pin that has an owner. Delete it through its owner, \
+             such as its Kubernetes Pin object",
+        ));
     }
     let deleted = view(&state, &access, &name, pin);
     let mut owned = None;

@@ -55,7 +55,7 @@ fn not_ready(ctx: &MasterContext) -> Option<ApiError> {
     if ctx.is_draining() {
         return Some(ApiError::new(
             ProblemCode::Draining,
-            "this master is stopping; another one answers",
+            "this master is stopping; use another master",
         ));
     }
     if let Some(problem) = ctx.consensus.sickness() {
@@ -97,19 +97,19 @@ fn not_leading(own_id: u64, leader: Option<&Master>) -> ApiError {
         Some(leader) if leader.id != own_id => ApiError::new(
             ProblemCode::NotLeader,
             format!(
-                "master {own_id} does not lead; master {} at {} does",
+                "master {own_id} is not the leader; the leader is master {} at {}",
                 leader.id, leader.http_address
             ),
         ),
         Some(_) => ApiError::new(
             ProblemCode::NoLeader,
             format!(
-                "master {own_id} was elected and has not applied all that was acknowledged before: ask again"
+                "master {own_id} was elected, but has not yet applied all acknowledged writes: retry the request"
             ),
         ),
         None => ApiError::new(
             ProblemCode::NoLeader,
-            format!("master {own_id} does not lead and knows nobody who does: ask again"),
+            format!("master {own_id} is not the leader, and no leader is known: retry the request"),
         ),
     }
 }

@@ -244,6 +244,6 @@ fn look_up(ctx: &MasterContext, key: String) -> Result<(u64, ObjectLookup), ApiE
     }
     Err(ApiError::new(
         ProblemCode::Overloaded,
-        "models are added faster than they can be looked through; retry the request later",
+        "models are added faster than they can be searched; retry the request later",
     ))
 }

@@ -136,7 +136,7 @@ impl SourceKey {
                     |it: &ListedRequest| it.name.as_ref() == Some(name) || abbreviates(name, &it.lock);
                 let exact = at_commit(source, &self.latest(state, access, is_meant)?.request.lock)?;
                 return Some(format!(
-                    "The cluster has {exact} from an earlier request. Name that to do without the source"
+                    "The cluster has {exact} from an earlier request. Request that version to skip the source"
                 ));
             }
         };
@@ -144,8 +144,8 @@ impl SourceKey {
             state.whole_of(model) == id && access.sees(model) && state.is_available(version)
         })?;
         Some(format!(
-            "The cluster has {MODEL_SCHEME}{}@{}, but has not listed it from this source with these options. Name that to \
-             take it as it is",
+            "The cluster has {MODEL_SCHEME}{}@{}, but has not listed it from this source with these options. Request \
+             that version to use it unchanged",
             model.model_id, model.revision
         ))
     }

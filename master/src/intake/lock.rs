@@ -41,7 +41,8 @@ pub(super) fn lock_of(listing: &SourceListing) -> String {
 
 /// The warning for a token that only uses a model, and whose lock would move one of its names.
 pub(super) fn name_not_moved() -> Warning {
-    let detail = "the branch or tag has left the locked commit, and this token may not move it back. Ask for the version by its commit or a pin";
+    let detail = "the branch or tag no longer points to the locked commit, and this token may not move it back. Ask \
+         for the version by its commit or a pin";
     Warning::new(WarningCode::NameNotMoved, detail)
 }
 

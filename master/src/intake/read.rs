@@ -70,7 +70,10 @@ impl Identity {
                 "exists with another body; use another job_id, or send the first body again"
             }
             Some(_) if state.job(&self.id).is_some() => return Ok(true),
-            Some(_) => "had this body, ended, and is past its retention; use another job_id to run it again",
+            Some(_) => {
+                "was created by the same request, but has ended and is past its retention; use another job_id \
+                 to run it again"
+            }
         };
         Err(
             ApiError::new(ProblemCode::JobConflict, format!("job '{}' {why}", self.id))

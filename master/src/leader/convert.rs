@@ -50,16 +50,16 @@ pub(super) fn model(model: pb::ModelRef) -> Result<ModelRef, String> {
 
 pub(super) fn holding(holding: pb::Holding) -> Result<(ModelRef, Option<Held>), String> {
     let said = holding.state();
-    let model = model(holding.model.ok_or("a holding without a model")?)?;
+    let model = model(holding.model.ok_or("an inventory entry has no model")?)?;
     let state = match said {
         pb::HoldingState::Partial => HeldState::Partial,
         pb::HoldingState::Whole => HeldState::Whole,
         pb::HoldingState::Staged => HeldState::Staged,
         pb::HoldingState::Absent => return Ok((model, None)),
-        pb::HoldingState::Unspecified => return Err(format!("a holding of {model} without a state")),
+        pb::HoldingState::Unspecified => return Err(format!("the inventory entry of {model} has no state")),
     };
     let manifest = Digest::try_from(holding.manifest_digest.as_ref())
-        .map_err(|_| format!("a holding of {model} whose manifest digest is not 32 bytes"))?;
+        .map_err(|_| format!("the manifest digest in the inventory entry of {model} is not 32 bytes"))?;
     let held = Held {
         generation: holding.generation,
         manifest,
@@ -101,7 +101,7 @@ pub(super) fn transports(told: pb::Transports) -> Result<NodeTransports, String>
 pub(crate) fn register(register: &pb::Register) -> Result<(NodeId, NodeAbout), String> {
     let node = NodeId::parse(&register.node_id).map_err(|e| format!("node id: {e}"))?;
     if register.store_id.is_empty() || register.store_id.len() > 128 {
-        return Err("the store id has 1 to 128 characters".into());
+        return Err("the store id must have 1 to 128 characters".into());
     }
     NodeId::parse(&register.data_address).map_err(|e| format!("data address: {e}"))?;
     if !register.http_address.is_empty() {

@@ -42,8 +42,8 @@ pub(super) fn run(flags: &RecoverFlags, resources: Resources) -> Result<String, 
     let dir = flags.data_dir.display();
     check_removal_note(&flags.data_dir).map_err(|why| {
         format!(
-            "{why}. If it is all that is left of the cluster, delete its file `removed` first: what was acknowledged after \
-             the removal is lost then"
+            "{why}. If it is all that is left of the cluster, delete its file `removed` first. Writes that were \
+             acknowledged after the removal will be lost"
         )
     })?;
     let directory = Offline::open_on(&flags.data_dir, resources.engine).map_err(|error| error.to_string())?;
@@ -51,12 +51,12 @@ pub(super) fn run(flags: &RecoverFlags, resources: Resources) -> Result<String, 
     let id = old.node_id;
     if flags.node_id.is_some_and(|wanted| wanted != id) {
         return Err(format!(
-            "data folder {dir} is that of master {id}: correct --node-id or --data-dir"
+            "data directory {dir} belongs to master {id}: correct --node-id or --data-dir"
         ));
     }
     let Some(last) = directory.last_log_id() else {
         return Err(format!(
-            "data folder {dir} has no log yet: there is nothing to recover"
+            "data directory {dir} has no log yet: there is nothing to recover"
         ));
     };
     let Life {
@@ -64,7 +64,7 @@ pub(super) fn run(flags: &RecoverFlags, resources: Resources) -> Result<String, 
         membership,
     } = read(&directory, versions).map_err(|error| match error {
         ReadError::Open(error) => error.to_string(),
-        ReadError::Entry(why) => format!("data folder {dir}: {why}. Nothing was changed"),
+        ReadError::Entry(why) => format!("data directory {dir}: {why}. Nothing was changed"),
     })?;
     let before = members_before(directory.begun(), &membership);
     if flags.dry_run {
@@ -73,7 +73,7 @@ pub(super) fn run(flags: &RecoverFlags, resources: Resources) -> Result<String, 
     let known = membership.get_node(&id);
     let address = |flag: &Option<String>, known: Option<&String>, name: &str| {
         flag.clone().or_else(|| known.cloned()).ok_or_else(|| {
-            format!("master {id} was no member yet, so that its addresses are not known: give --advertise-{name}-address")
+            format!("master {id} was not a member yet, so its addresses are unknown: give --advertise-{name}-address")
         })
     };
     let rpc = address(
@@ -124,18 +124,18 @@ pub(super) fn run(flags: &RecoverFlags, resources: Resources) -> Result<String, 
         false => others.join(", "),
     };
     Ok(format!(
-        "Data folder {dir} is now a cluster of master {id} alone.\n\
+        "Data directory {dir} is now a cluster of master {id} alone.\n\
          \x20 cluster id      {}\n\
          \x20 kept            every log entry up to index {} (term {}): {held}\n\
          \x20 members before  {before:?}, now [{id}] at {rpc} / {http}\n\
          \x20 recovery epoch  {old_epoch} -> {epoch}: nodes join it once the old masters have stopped, and then refuse those\n\
          \x20 disk id         {} -> {}: old masters refuse this one, and are refused\n\
          Next:\n\
-         \x20 1. The other old masters ({others}) must never start again: delete their data folders.\n\
+         \x20 1. The other old masters ({others}) must never start again: delete their data directories.\n\
          \x20 2. Start this master as before (--bootstrap and --initial-cluster change nothing any more).\n\
          \x20 3. Wait until `mooncakectl cluster status` names it as the leader; the nodes come back by themselves if it is\n\
          \x20    among their --masters, or was a member when they were last connected.\n\
-         \x20 4. Add new masters, each with an id that was never used and an empty data folder:\n\
+         \x20 4. Add new masters, each with an id that was never used and an empty data directory:\n\
          \x20    mooncakectl cluster add HOST:RPC_PORT --promote",
         new.cluster_id,
         last.index(),
@@ -166,7 +166,7 @@ fn members_before(noted: Option<&str>, now: &StoredMembership) -> Vec<NodeId> {
 
 fn dry_run(directory: &Offline, last: LogId, state: &State, before: &[NodeId]) -> String {
     format!(
-        "The folder is that of master {} of the cluster {} and can be recovered. Nothing was changed.\n\
+        "The data directory belongs to master {} of the cluster {} and can be recovered. Nothing was changed.\n\
          \x20 log ends at     term {}, index {}\n\
          \x20 holds           {}\n\
          \x20 members         {before:?}\n\

@@ -110,19 +110,20 @@ pub(super) fn run(flags: &RestoreFlags, resources: Resources) -> Result<String, 
         true => "Next: start this master with this --data-dir, then add others: mooncakectl cluster add HOST:RPC_PORT --promote"
             .to_owned(),
         false => format!(
-            "Next: run the same command for master {} (same file, same --initial-cluster, --recovery-epoch {epoch}), then \
-             start them all. Once: a master that is lost later is replaced, never restored again",
+            "Next: run the same command for master {} (same file, same --initial-cluster, --recovery-epoch {epoch}), \
+             then start them all. Restore each master only once: if one is lost later, replace it",
             rest.join(", ")
         ),
     };
     let effect = match cluster_id == info.cluster_id {
         true => {
-            "nodes join it once the old masters have stopped, and then refuse those\n  old masters     must never start again: delete their data folders"
+            "nodes join it once the old masters have stopped, and then refuse those\n  old masters     must never \
+             start again: delete their data directories"
         }
         false => "the original cluster and its nodes are not affected, because their cluster id differs",
     };
     Ok(format!(
-        "Data folder {} is now master {id} of the cluster {cluster_id}.\n\
+        "Data directory {} is now master {id} of the cluster {cluster_id}.\n\
          \x20 from            {} of {}, log index {}: {}\n\
          \x20 members         {members}\n\
          \x20 recovery epoch  {} -> {epoch}: {effect}\n\

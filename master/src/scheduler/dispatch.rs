@@ -176,7 +176,7 @@ impl<'a> Round<'a> {
             && !sent.is_some_and(|s| s.deleted)
             && self.is_expired(session, model, version, held.generation)
         {
-            let reason = "no job has wanted it for the time that staging is kept".to_owned();
+            let reason = "no job has needed the partial copy within its retention period".to_owned();
             let fence = [Some(held.fence), known, sent.map(|s| s.fence)]
                 .into_iter()
                 .flatten()

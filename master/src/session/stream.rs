@@ -346,7 +346,7 @@ impl Opening {
                         let now = now.borrow();
                         now.is_serving && now.term == term
                     };
-                    let why = "replaced by a newer session, or this master stops";
+                    let why = "replaced by a newer session, or this master is shutting down";
                     return if leads { End::Closed(why.into()) } else { End::NotLeader };
                 }
                 () = &mut deposed => return End::NotLeader,

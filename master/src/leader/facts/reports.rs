@@ -121,7 +121,7 @@ impl Facts {
         });
         self.has_new_routes |= has_new_routes;
         if entry.is_some() && self.pending.len() >= MAX_PENDING_REPORTS {
-            return Err(Violation("too many reports wait for the log".into()));
+            return Err(Violation("too many reports are waiting to be committed".into()));
         }
         self.pending.extend(entry);
         Ok(())
@@ -155,7 +155,7 @@ enum End {
 impl<'a> Report<'a> {
     fn parse(mut wire: pb::TaskReport, state: &'a State, now_ms: u64) -> Result<Self, String> {
         let model = convert::model(wire.model.take().ok_or("a report without a model")?)?;
-        let fence = wire.fence.ok_or("a report without a fence")?.into();
+        let fence = wire.fence.ok_or("a report without a fencing token")?.into();
         let seal = wire.seal.take().map(convert::seal).transpose()?;
         let outcome = wire.outcome();
         let missing = |what: &str| format!("a report of {outcome:?} without {what}");
@@ -200,7 +200,7 @@ impl<'a> Report<'a> {
         let (model, fence, wire) = (&self.model, self.fence, &self.wire);
         if session.tasks.len() >= MAX_TASKS && !session.tasks.contains_key(model) {
             return Err(Violation(format!(
-                "it reports more than {MAX_TASKS} tasks at once"
+                "it reports more than {MAX_TASKS} concurrent tasks"
             )));
         }
         let task = session.tasks.entry(model.clone()).or_default();

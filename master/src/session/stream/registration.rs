@@ -54,8 +54,8 @@ impl Opening {
             refused(
                 "node_id_taken",
                 format!(
-                    "another live client has the node id {node} (with another data folder, or a clone of this one): give each client its own --node-id, \
-                 or stop the other one"
+                    "another live client has the node id {node} (with another data directory, or a clone of this \
+                     one): give each client its own --node-id, or stop the other one"
                 ),
             )
         };
@@ -249,7 +249,7 @@ impl Opening {
             },
             Err(ProposeError::TooLarge { bytes }) => Err(refused(
                 "invalid_register",
-                format!("what the node says of itself has {bytes} bytes: too much"),
+                format!("the node's registration has {bytes} bytes, which is too large for a log entry"),
             )),
             // The node retries, here or at the next leader. Registering twice is harmless.
             Err(error) => {
