@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn idle_name_waits_for_a_slow_lookup_instead_of_using_old_addresses() {
+    async fn resolving_a_long_unused_name_waits_for_a_slow_lookup_instead_of_using_old_addresses() {
         let (resolver, responses) = scripted();
         respond(&resolver, &responses, Some(1)).await;
         resolver.table().names.get_mut("a").unwrap().used -= IDLE_AFTER + PATIENCE;

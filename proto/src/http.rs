@@ -493,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn write_budget_runs_out_below_the_minimum_rate() {
+    fn write_timeout_expires_only_if_the_client_reads_below_the_minimum_rate() {
         let max = Duration::from_secs(30);
         let second = Duration::from_secs(1);
         // Seconds until a client that reads `bytes_per_s` once a second times out, if it ever does.

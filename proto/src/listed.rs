@@ -26,7 +26,8 @@ impl Listed {
     const COUNTED: &str = "pinned-time:";
     const UNCOUNTED: &str = "listed-time:";
 
-    /// `None` if the file has a digest, is from a caller's manifest, or was listed by a release that recorded less.
+    /// Reads the properties from a manifest's file. `None` if the file has a digest, is from a caller's manifest, or
+    /// was listed by a release that did not record them.
     pub fn of(file: &ManifestFile) -> Option<Self> {
         file.checksum.source_version()?;
         Self::parse(&file.artifact_key)
@@ -119,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn listed_properties_round_trip_in_the_format_of_0_6_0() {
+    fn modification_time_and_weak_etag_round_trip_in_the_format_of_release_0_6_0() {
         for key in ["listed-time:17", "pinned-time:0", "pinned-time:17 W/\"a b\""] {
             assert_eq!(Listed::parse(key).unwrap().to_string(), key);
         }

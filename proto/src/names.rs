@@ -24,8 +24,8 @@ use std::{
 /// The minimum length of an abbreviated commit id.
 const MIN_PREFIX_DIGITS: usize = 7;
 const FINGERPRINT_DIGITS: usize = 12;
-/// The order given to a version that has no recorded request, once it has moved between nodes. It is lower than the
-/// order of every request.
+/// The request sequence number given to a version that has no recorded request, once it has moved between nodes. It is
+/// lower than that of every real request.
 pub const MOVED_ORDER: u64 = 1;
 /// The formats in order of preference. If a commit has several subsets, `wait` prints the one with the earliest format.
 const PREFERRED_FORMATS: [&str; 3] = ["safetensors", "pytorch", "gguf"];
@@ -155,8 +155,8 @@ impl Repository {
         names.map(String::as_str).collect()
     }
 
-    /// Removes the branches and tags that refer to this version. It also lowers the orders, so that [`keep_forgotten`]
-    /// restores the names that each node already has.
+    /// Removes the branches and tags that refer to this version. It also lowers each commit's request sequence number
+    /// to at most [`MOVED_ORDER`], so that [`keep_forgotten`] restores the names that each node already has.
     pub fn withdraw_names(&mut self, model: &ModelRef) {
         let target = target(model);
         let means_it = |name: &&str| self.named(name, |_| true).is_some_and(|it| it.target == target);
@@ -273,7 +273,8 @@ pub struct Entry {
     /// Whether the version needs the other subsets, so that only `commit_path` holds a whole model.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub needs_others: bool,
-    /// Whether a caller's manifest gave the version the name of a commit that the node also has as the hub listed it.
+    /// Whether the version has a hub commit's id as its revision but came from a caller's manifest, while the node also
+    /// has the hub's own files of that commit as another version.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_displaced: bool,
 }

@@ -126,8 +126,8 @@ pub fn matches_model(pattern: &str, id: &str) -> bool {
     }
 }
 
-/// The error of a node up to release 0.2.0, without the part that can name any team's models or sources. Later nodes
-/// report that part separately.
+/// Removes the part of an error message that can name any team's models or sources. Only nodes up to release 0.2.0
+/// include that part in the message. Later ones report it separately.
 pub fn without_foreign_details(text: &str) -> &str {
     let starts = [LAST_COPIES, ALLOWED_NOW]
         .into_iter()

@@ -118,7 +118,7 @@ mod tests {
     struct Layer(&'static str, #[source] Option<Box<Layer>>);
 
     #[test]
-    fn chain_omits_repeated_and_uninformative_causes() {
+    fn error_chain_omits_repeated_and_uninformative_causes() {
         let chained = |texts: &[&'static str]| {
             let inner_first = texts.iter().rev();
             chain(

@@ -368,7 +368,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if purged.is_some_and(|purged| purged >= log_id) {
             return Ok(());
         }
-        // Raft sends no heartbeat during this call. A purge that leaves the log's end as it is only frees space, so it need not wait.
+        // openraft sends no heartbeat during this call, so avoid waiting for the disk. A purge that does not move the
+        // end of the log only frees space, so it need not be durable on return.
         if last.is_some_and(|last| last.index() > log_id.index() || last == log_id) {
             self.log.fatal.check()?;
             let slot = queue.reserve().await.map_err(|_| self.log.gone())?;

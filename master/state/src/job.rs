@@ -586,8 +586,8 @@ impl State {
             .map(|(at, (node, _))| (node, job.is_requested(at)))
     }
 
-    /// The node that downloaded the model, and so has access to its source. `None` if it is not up, or would get back a copy
-    /// that was deleted.
+    /// The node that downloaded the model, and so has access to its source. `None` if that node is not up, or if its
+    /// copy was deleted, because using it as the seed would recreate that copy.
     pub fn original_seed(&self, model: &ModelRef) -> Option<&NodeId> {
         let seed = &self.origin(model)?.seed;
         (self.node(seed)?.status == NodeStatus::Up

@@ -330,7 +330,7 @@ impl State {
         (is_unwanted || self.is_pruned(model)) && self.pins_of(model).next().is_none()
     }
 
-    /// Whether the model's last copy stays, whatever the pins that list it do.
+    /// Whether the model's last copy is protected from eviction for a reason other than a pin that lists it now.
     pub(crate) fn is_protected(&self, model: &ModelRef) -> bool {
         match self.provenance(model) {
             None | Some(Provenance::Adopted(_)) => true,

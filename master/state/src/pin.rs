@@ -323,7 +323,8 @@ impl State {
         joined.is_none_or(|revision| revision < pin.generation) && self.had_pin(pin, node)
     }
 
-    /// Whether the pin had sent the node its current version before its last change, or the node still has an older one.
+    /// Whether the node had the pin before the pin's last change: an earlier generation started a job on the node for
+    /// the current version, or for a previous version that is still staged there.
     pub fn had_pin(&self, pin: &Pin, node: &NodeId) -> bool {
         let is_earlier = |version: &PinVersion| {
             version
@@ -379,7 +380,8 @@ impl State {
         Some((record.name.as_ref()?, &record.options))
     }
 
-    /// Whether a rollback, or an update that began no earlier than at the log index `began`, has set another version.
+    /// Whether an update to `model` that began at the log index `began` is out of date: a rollback or another update
+    /// has come at or after that index, and the pin's latest version is not `model`.
     pub fn is_superseded(&self, pin: &str, model: &ModelRef, began: u64) -> bool {
         let record = self.data.pins.get(pin);
         record.is_some_and(|record| record.order >= began && record.pin.latest().content.model != *model)

@@ -198,7 +198,8 @@ impl State {
         }
     }
 
-    /// Whether the placement's download has the job's sources, and runs on its seed or was assigned to the node for it.
+    /// Whether the placement's download belongs to the job: it reads the job's sources, and either runs on the job's
+    /// seed or was authorized for this job.
     pub(crate) fn is_download_of(&self, id: &JobId, node: &NodeId, placement: &Placement) -> bool {
         let job = &self.data.jobs[id].job;
         self.answers_for(job, placement.sources)
@@ -211,7 +212,8 @@ impl State {
         job.seed == *node || !self.has_scheduling()
     }
 
-    /// Whether an attempt that reads these sources, or none, is the job's own.
+    /// Whether an attempt that reads `sources` counts for the job. One that reads no source, such as a replication,
+    /// always does. Before cluster version 15, every attempt does.
     pub(crate) fn answers_for(&self, job: &Job, sources: Option<Digest>) -> bool {
         !self.has_outcomes() || sources.is_none_or(|sources| sources == job.sources)
     }

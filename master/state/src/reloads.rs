@@ -46,7 +46,7 @@ record! {
             /// The engines that have finished their reload in the running rollout. They count against the limit again
             /// while they are down.
             11 => reloaded: BTreeSet<EngineId>,
-            /// Only masters of 0.6.0 use this.
+            /// Rollout state that only masters of 0.6.0 use. Later leaders clear it.
             12 => members: BTreeSet<u32>,
             /// The version that can become the good one next. The pin keeps it even beyond `keep`. `None` before cluster version 22.
             13 => candidate: Option<ModelRef>,
@@ -110,7 +110,8 @@ impl State {
         self.linked_good_version(name, pin).unwrap_or(&pin.current)
     }
 
-    /// The good version, given that `pin` is the pin's current or next generation.
+    /// The pin's good version. `pin` is either the stored pin, or what the pin is about to become. If it switches to a
+    /// new version after a finished rollout, the outgoing version becomes the good one.
     pub(crate) fn good_version(&self, name: &str, pin: &Pin) -> Option<&ModelRef> {
         let (reloads, before) = (self.reloads(name), self.pin(name)?);
         match reloads.is_finished && !before.has_had(&pin.current.content.model) {
@@ -119,8 +120,7 @@ impl State {
         }
     }
 
-    /// The candidate for the good version, given that `pin` is the pin's current or next generation. A rollback drops
-    /// it.
+    /// The candidate for the good version. `pin` is as in [`Self::good_version`]. `None` if `pin` is a rollback.
     pub(crate) fn candidate_version(&self, name: &str, pin: &Pin) -> Option<&ModelRef> {
         let (before, current) = (self.pin(name)?, &pin.current.content.model);
         let is_rollback = before.current.content.model != *current && before.has_had(current);

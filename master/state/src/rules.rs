@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn job_path_follows_the_state_diagram() {
+    fn job_status_change_passes_through_the_intermediate_statuses_of_the_state_diagram() {
         assert_eq!(job_path(J::Planned, J::Planned, false), []);
         assert_eq!(job_path(J::Planned, J::Seeding, false), [J::Seeding]);
         assert_eq!(

@@ -32,8 +32,8 @@ pub struct Membership {
 pub struct Member<'a> {
     team: Option<&'a str>,
     scope: &'a Scope,
-    /// The patterns of the models that the token may define. For a token without a team that has a `*` pattern, its
-    /// exact ids count as other owners' models.
+    /// The patterns of the models that the token may define, that is, store its own content under. If a token without a
+    /// team has both `*` patterns and exact ids, the exact ids are left out: they count as other owners' models.
     own: Vec<&'a str>,
 }
 
@@ -256,7 +256,8 @@ impl State {
         let charged = self.index.models_by_payer.get(team).into_iter().flatten();
         charged.filter_map(move |model| {
             let is_pinned = pinned.contains(model);
-            // A version counts only if the team can delete it, or wait for its job to end.
+            // Count only the versions whose space the team can free, by deleting them or by waiting for their jobs to
+            // end.
             let counts = match self.live_jobs_of(model).next() {
                 Some(_) => !is_pinned || self.provenance(model).is_none(),
                 None => !is_pinned && self.is_protected(model) && !self.can_forget(model),

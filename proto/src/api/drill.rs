@@ -4,7 +4,8 @@
 /// The model id of a drill's jobs. The job list shows those jobs only if the request has a filter.
 pub const DRILL_MODEL_ID: &str = "mooncake-drill/probe";
 
-/// The teams whose quotas a drill writes ten times a second. They need no token, and the audit log omits those writes.
+/// The teams whose quotas a drill writes ten times a second. Unlike other teams, they need not exist before their quota
+/// is set, and the audit log omits those writes.
 pub const DRILL_TEAMS: [&str; 8] = [
     "mooncake-drill-0",
     "mooncake-drill-1",

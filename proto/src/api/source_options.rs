@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn option_kinds_are_parsed_back_from_truncated_text() {
+    fn truncated_source_options_round_trip_through_their_command_line_text() {
         let patterns = ["a b".to_owned(), "--model-id \"".repeat(100)];
         let mut options = SourceOptions::new(Some("org/m"), Some("auto"), &patterns, &patterns[1..]);
         options.truncate();

@@ -90,8 +90,8 @@ pub fn without_secrets(source: &str) -> String {
     }
 }
 
-/// Spells a source that a node has listed as a pin file must. A path becomes a `file://` URL, because a bare path in a
-/// pin file refers to the caller's machine.
+/// Converts a source that a node has listed to the form that a pin file needs. A path becomes a `file://` URL, because
+/// a bare path in a pin file refers to the caller's machine.
 pub fn listed_source(source: &str) -> String {
     Url::from_file_path(source.trim()).map_or_else(|()| source.trim().into(), Into::into)
 }

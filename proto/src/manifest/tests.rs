@@ -649,7 +649,7 @@ fn request_digest_ignores_the_job_id_and_spelling_but_not_the_content() {
 }
 
 #[test]
-fn encodings_round_trip_and_refuse_damage() {
+fn manifest_encoding_round_trips_and_damaged_bytes_fail_to_decode() {
     let job = run(rfc()).unwrap();
     let bytes = job.manifest.encode();
     assert_eq!(Manifest::decode(&bytes).unwrap(), job.manifest);

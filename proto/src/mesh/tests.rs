@@ -65,7 +65,7 @@ fn small_mesh_is_fully_connected() {
 }
 
 #[test]
-fn a_large_mesh_is_bounded_symmetric_connected_and_shallow() {
+fn mesh_of_1000_nodes_is_valid_and_reaches_every_node_within_8_hops_of_the_seed() {
     for racks in [1, 4, 40] {
         let mesh = mesh(racks, 1000 / racks);
         assert_sound(&mesh);
@@ -77,7 +77,7 @@ fn a_large_mesh_is_bounded_symmetric_connected_and_shallow() {
 }
 
 #[test]
-fn only_gateways_connect_racks_and_the_seed_is_not_one() {
+fn only_eight_nodes_per_rack_have_neighbors_in_other_racks_and_the_seed_has_none() {
     let (racks, mesh) = (4, mesh(4, 250));
     let mut crossing = BTreeMap::<u32, usize>::new();
     for key in mesh.members.keys() {

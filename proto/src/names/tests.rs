@@ -142,7 +142,7 @@ fn file_subset_without_weights_falls_back_only_to_an_earlier_commit_of_the_same_
 }
 
 #[test]
-fn subset_in_the_preferred_format_is_located_regardless_of_pull_order() {
+fn model_id_resolves_to_the_safetensors_subset_when_an_onnx_subset_is_also_present() {
     let mut versions = [pulled("a-1", "main"), pulled("a-2", "main")];
     versions[0].version.model.format = "onnx".into();
     versions[1].version.model.format = "safetensors".into();
@@ -255,7 +255,7 @@ fn old_and_new_releases_can_read_each_others_catalogs() {
 }
 
 #[test]
-fn after_pulling_main_without_weights_the_model_is_located_at_the_earlier_commit() {
+fn model_id_resolves_to_the_earlier_commit_after_main_is_pulled_without_weights() {
     let mut versions = [pulled("b-1", "main"), entry("a")];
     versions[0].lacks_weights = true;
     let catalog = catalog(&versions, &[record("a", 2, &["main"]), record("b", 3, &["main"])]);

@@ -354,7 +354,7 @@ async fn snapshot_builder_fails_and_writes_nothing_after_its_store_is_closed() {
 
 /// A follower must keep serving reads while it installs a snapshot.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_old_state_is_read_while_a_snapshot_is_decoded() {
+async fn old_state_stays_readable_while_a_received_snapshot_is_decoded() {
     let directories = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let sender = open(directories[0].path());
     let mut leader = sender.state_machine(Chain::default()).unwrap();

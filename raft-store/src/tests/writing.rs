@@ -65,7 +65,7 @@ async fn every_write_is_synced_except_the_committed_index() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn entries_are_readable_before_they_are_durable_and_from_disk_and_memory_alike() {
+async fn appended_entries_are_readable_both_before_and_after_they_are_durable() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(directory.path());
     let mut log = store.take_log_store().unwrap();
@@ -298,7 +298,7 @@ impl AsyncEngine for HungDisk {
 }
 
 #[tokio::test(start_paused = true)]
-async fn purge_within_the_log_does_not_wait_for_the_disk() {
+async fn purge_waits_for_the_disk_only_if_it_moves_the_end_of_the_log() {
     let directory = tempfile::tempdir().unwrap();
     let store = Store::on_engine(directory.path(), options(), Arc::new(HungDisk)).unwrap();
     let (mut log, limit) = (store.take_log_store().unwrap(), std::time::Duration::from_secs(1));

@@ -176,7 +176,7 @@ mod tests {
     use crate::{MIN_CLUSTER_VERSION, SUPPORTED_CLUSTER_VERSION, log::Mutation};
 
     #[test]
-    fn oldest_unreferenced_blob_is_removed_for_a_new_one_from_version_22() {
+    fn new_blob_over_the_size_limit_evicts_the_oldest_unreferenced_one_from_cluster_version_22() {
         let bytes = Bytes::from(vec![0; MAX_PENDING_BYTES as usize / 64]);
         for (version, is_refused) in [(MIN_CLUSTER_VERSION, true), (SUPPORTED_CLUSTER_VERSION, false)] {
             let mut state = State::new();

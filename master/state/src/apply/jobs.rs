@@ -35,8 +35,9 @@ impl Apply<'_> {
         self.touch(id);
     }
 
-    /// Ends a view as staged or failed, and records any skipped state with the same time. Returns the view's index,
-    /// unless it had already ended.
+    /// Marks the job's [`View`] of `node` as staged or failed. A view that is staged without having started gets the
+    /// same time for `acquiring`. Returns the view's index, or `None` if there is no such view, or it or the job has
+    /// ended.
     pub(super) fn finish_view(
         &mut self,
         id: &JobId,

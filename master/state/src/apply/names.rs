@@ -112,7 +112,8 @@ impl Apply<'_> {
         }
     }
 
-    /// Forgets the branches and tags that refer to this version, so that each node keeps resolving them as it does now.
+    /// Forgets the branches and tags that refer to this version. A node keeps the names that the cluster has lost (see
+    /// [`mooncake_proto::names::keep_forgotten`]), so each node goes on resolving them as it does now.
     pub(super) fn withdraw_names(&mut self, model: &ModelRef) {
         let Some(mut repository) = self.state.repository(&model.model_id) else {
             return;
@@ -283,8 +284,8 @@ impl Apply<'_> {
         claims.push(claim);
     }
 
-    /// Drops the names that only ended jobs requested for the model, so that its seal does not move them. Called for a
-    /// new job that is not a retry.
+    /// Drops the branches and tags that earlier jobs requested for the model, if all those jobs have ended. Otherwise
+    /// sealing the model would point those names at it. Called for a new job that is not a retry.
     pub(super) fn break_promises(&mut self, model: &ModelRef) {
         let key = self.state.data.names.key(model);
         let record = self.state.data.names.records.get(&key);

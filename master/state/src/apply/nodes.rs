@@ -261,7 +261,8 @@ impl Apply<'_> {
         }
         layers.version = self.index;
         let (old, new) = (before.merged(), layers.merged());
-        // A pending update does not wait for a node that newly matches its pin, but must wait for one that already did.
+        // If the labels make the node match another pin, treat it as newly joined, so that pending updates do not wait
+        // for it. That affects all pins, so skip it if a pin with a pending update already selected the node.
         let pins = || self.state.pins().map(|(_, pin)| pin);
         if pins().any(|pin| pin.settings.matches(id, &new) && !pin.settings.matches(id, &old))
             && !pins().any(|pin| pin.pending.is_some() && pin.selects(id, &old))

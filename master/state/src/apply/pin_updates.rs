@@ -218,8 +218,8 @@ impl Pin {
         Ok(())
     }
 
-    /// Replaces the pending update. If the replaced update was to one of the previous versions, that version takes over
-    /// its sources and jobs.
+    /// Replaces the pending update. If the outgoing update is also in `previous`, it overwrites that entry, so that the
+    /// pin keeps its newer sources and jobs.
     pub(super) fn set_pending(&mut self, version: Option<PinVersion>) {
         if let Some(mut outgoing) = std::mem::replace(&mut self.pending, version) {
             outgoing.next = None;

@@ -53,7 +53,8 @@ impl Apply<'_> {
         )
     }
 
-    /// The pin's team, or else the entry author's team, as while the pin is being created or deleted.
+    /// The team that owns the pin. Falls back to the team of the entry's author, which is needed while the pin is being
+    /// created or deleted and so has no record.
     fn acting_team(&self, pin: &str) -> Option<String> {
         self.state.team_of_pin(pin).or(self.team.as_ref()).cloned()
     }

@@ -207,8 +207,8 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// If the pin's rollout has finished, ends it and drops the former good version. A store that fits `keep` versions
-    /// and an update has no space for that one too.
+    /// If the pin's rollout has finished, ends it and drops the former good version. That frees space for the update on
+    /// nodes whose disk fits only `keep` versions and one update.
     pub(super) fn begin_update(&mut self, name: Option<&str>) -> Reply {
         if let Some((name, pin)) = name.and_then(|name| Some((name, self.state.pin(name)?)))
             && self.state.reloads(name).is_finished

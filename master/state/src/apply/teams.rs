@@ -7,7 +7,8 @@ use mooncake_proto::api::PinAction;
 impl Apply<'_> {
     /// Applies the mutation, unless it takes its author's team beyond its quota.
     pub(super) fn within_quota(&mut self, mutation: &Mutation) -> Reply {
-        // A rollback to the good version stores nothing new, although that version begins to count.
+        // A switch is exempt from the quota, because it stores nothing new. A rollback to the good version could
+        // otherwise be refused, since that version then begins to count against the quota.
         let is_exempt = matches!(mutation, Mutation::SwitchPin { .. }) && self.state.has_good_versions();
         let Some(team) = self
             .team
@@ -25,8 +26,9 @@ impl Apply<'_> {
             ),
             _ => None,
         };
-        // Discount the update that a push replaces only if the result fits the quota. Otherwise any number of
-        // concurrent pushes could claim the discount.
+        // A push will replace its pin's update, so leave that update's size out, but only if the team then fits its
+        // quota. A team above its quota could otherwise start any number of concurrent pushes, each subtracting the
+        // same update.
         let needed = after_push
             .filter(|bytes| Some(*bytes) <= before.quota(&team))
             .unwrap_or_else(|| self.state.used_bytes(&team));

@@ -612,7 +612,7 @@ fn golden_snapshot_of_cluster_version_16_round_trips_with_a_jobs_refetched_bytes
 }
 
 #[test]
-fn new_model_records_its_time_from_cluster_version_22() {
+fn new_model_records_its_creation_time_from_cluster_version_22() {
     let created_at = |version| {
         let known = state();
         let (id, digest) = (JobId("again".into()), Digest::new([2; 32]));
@@ -678,7 +678,7 @@ fn snapshot_table_row_without_a_matching_record_is_rejected() {
 }
 
 #[test]
-fn snapshot_3_keeps_every_lifecycle_table() {
+fn snapshot_format_3_keeps_job_options_draining_nodes_and_pending_deletions() {
     let mut state = state();
     let now_ms = state.time_ms();
     let (create, _) = state

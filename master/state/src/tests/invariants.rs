@@ -332,8 +332,8 @@ pub fn deleted_copies_are_unplaced(state: &State) -> Check {
     Ok(())
 }
 
-/// No commit record outlives its versions, unless pull-through resolved it. It would grow the state, and hide the
-/// commit that had the name before.
+/// No commit record outlives its versions, unless pull-through resolved it. A leftover record would grow the state, and
+/// would keep its branches and tags from returning to the commits that had them before.
 fn names_have_subjects(state: &State) -> Check {
     let names = &state.data.names;
     let exists = |model| state.model_version(model).is_some() || state.pins_of(model).next().is_some();

@@ -516,7 +516,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn invariants_hold_and_replay_agrees(ops in ops()) {
+    fn random_commands_keep_all_invariants_and_replay_to_the_same_digest(ops in ops()) {
         let mut state = State::new();
         let history = run(&mut state, &ops).map_err(TestCaseError::fail)?;
         let mut replay = State::new();

@@ -61,7 +61,7 @@ fn configure(state: &mut State, keep: u32) {
 }
 
 #[test]
-fn snapshot_7_keeps_limits_creators_and_histories() {
+fn snapshot_format_7_keeps_token_limits_creators_and_pin_histories() {
     let mut state = current();
     assert_eq!(apply(&mut state, token("t", "a/*")), Reply::Done);
     let created = by("a/*", put("q", 0, stored(&state, "r1")));

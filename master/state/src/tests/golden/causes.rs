@@ -55,7 +55,7 @@ fn failed_at(version: u32) -> State {
 }
 
 #[test]
-fn snapshot_8_keeps_causes_until_their_job_is_pruned() {
+fn snapshot_format_8_keeps_failure_causes_until_their_job_is_pruned() {
     let mut state = check_snapshot(SNAPSHOT_8, &failed_at(CAUSES_CLUSTER_VERSION));
     let causes = |state: &State| [None, Some(&node())].map(|node| state.cause(&id(), node).cloned());
     assert_eq!(causes(&state), [Some(cause()), Some(cause())]);

@@ -83,7 +83,7 @@ fn own(state: &mut State, owner: &str) {
 }
 
 #[test]
-fn snapshot_6_keeps_labels_and_owners() {
+fn snapshot_format_6_keeps_node_labels_and_pin_owners() {
     let mut state = current();
     own(&mut state, "o");
     apply(&mut state, label("a=1", Some("b=2")));

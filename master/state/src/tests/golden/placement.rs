@@ -195,7 +195,7 @@ fn adoption(state: &State) -> (Manifest, PlacementChange) {
 }
 
 #[test]
-fn snapshot_5_keeps_the_planners_tables() {
+fn snapshot_format_5_keeps_job_purposes_model_provenance_and_tags() {
     let mut state = upgraded();
     let (manifest, adopt) = adoption(&state);
     let draining = |draining| {
@@ -337,7 +337,7 @@ fn the_limit_on_unfinished_jobs_refuses_no_repair_or_drain() {
 }
 
 #[test]
-fn pull_through_does_not_repoint_an_existing_tag_or_a_main_pinned_by_an_earlier_release() {
+fn resolving_a_name_on_the_hub_does_not_repoint_an_existing_branch_or_tag() {
     let mut state = upgraded();
     for (name, commit) in [("v1", "a"), ("v1", "b"), ("main", "b")] {
         let command = resolve(&state, name, commit);
@@ -349,7 +349,7 @@ fn pull_through_does_not_repoint_an_existing_tag_or_a_main_pinned_by_an_earlier_
 }
 
 #[test]
-fn new_tag_reaches_nodes_holding_an_old_releases_version_even_if_model_id_case_differs() {
+fn new_tag_reaches_nodes_with_a_pre_upgrade_copy_whose_model_id_differs_in_letter_case() {
     let earlier = upgraded();
     let (mut state, model_id) = (earlier.clone(), model().model_id.to_uppercase());
     let mut naming = naming(RefName::Named("v1".into()), stored(&state, "r1").manifest);

@@ -127,7 +127,7 @@ pub fn pinned() -> State {
 }
 
 #[test]
-fn snapshot_4_keeps_tokens_and_pins() {
+fn snapshot_format_4_keeps_tokens_and_pins() {
     let mut state = pinned();
     let choose = PolicyChange::ChoosePinNodes {
         name: "p".into(),
@@ -154,7 +154,7 @@ fn token_names_and_secrets_are_unique() {
 }
 
 #[test]
-fn tokens_and_pins_are_bounded() {
+fn creating_a_token_or_pin_beyond_the_count_limit_is_refused() {
     let mut state = pinned();
     for i in 0..=MAX_TOKENS {
         let name = i.to_string();
@@ -183,7 +183,7 @@ fn pin_switch_proposed_before_a_rollback_is_refused_as_stale() {
 }
 
 #[test]
-fn pruning_keeps_the_sources_of_a_pin() {
+fn pruning_keeps_the_source_list_that_a_pin_refers_to() {
     let mut state = pinned();
     let sources = stored(&state, "r1").sources;
     let now_ms = state.time_ms();

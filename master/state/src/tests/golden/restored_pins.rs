@@ -21,7 +21,7 @@ fn confirm_pin_log_entry_matches_its_golden_file() {
 }
 
 #[test]
-fn unconfirmed_pin_matches_its_golden_file_and_version_22_is_left_unchanged() {
+fn restore_marks_pins_as_unconfirmed_only_from_cluster_version_23() {
     let mut state = state();
     let commit = |state: &mut State, entry: log::Entry| {
         let reply = state.apply_entry(400, entry).reply;

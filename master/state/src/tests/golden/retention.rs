@@ -91,7 +91,7 @@ fn retention_log_entries_match_their_golden_files() {
 }
 
 #[test]
-fn prune_is_refused_if_the_model_was_requested_since_and_its_snapshot_matches_golden_file() {
+fn prune_is_refused_if_the_model_was_requested_after_the_cutoff_time() {
     let (mut state, id) = (state(), JobId("listed".into()));
     let commit = |state: &mut State, entry: log::Entry| {
         let reply = state.apply_entry(400, entry).reply;
@@ -160,7 +160,7 @@ fn upgrade_to_cluster_version_23_records_a_models_request_time_from_its_existing
 }
 
 #[test]
-fn hub_revision_of_64_digits_becomes_a_commit_at_cluster_version_23_and_stays_named_main() {
+fn hub_revision_of_64_digits_counts_as_a_commit_after_the_upgrade_to_cluster_version_23() {
     let mut state = state();
     let (mut manifest, commit) = (
         state

@@ -124,7 +124,7 @@ fn with_queue() -> State {
 }
 
 #[test]
-fn snapshot_9_keeps_rollouts_and_queued_updates() {
+fn snapshot_format_9_keeps_rollouts_and_queued_pin_updates() {
     let mut state = with_queue();
     assert_eq!(apply(&mut state, commands()[4].1.clone()), Reply::Done);
     let read = check_snapshot(SNAPSHOT_9, &state);
@@ -187,7 +187,7 @@ fn held_update_queues_and_is_replaced_by_later_ones_until_it_is_promoted() {
 }
 
 #[test]
-fn promoting_an_update_of_a_pin_without_nodes_activates_it_only_if_it_never_had_a_job() {
+fn pin_without_nodes_switches_to_a_promoted_update_only_if_the_update_never_had_a_job() {
     for (was_tried, expected) in [(false, "r6"), (true, "r1")] {
         let mut state = with_queue();
         request(&mut state, "r6", true);
@@ -213,7 +213,7 @@ fn promoting_an_update_of_a_pin_without_nodes_activates_it_only_if_it_never_had_
 }
 
 #[test]
-fn pin_job_takes_an_amended_priority_and_is_canceled_with_its_last_target() {
+fn pin_job_is_canceled_when_its_last_target_is_released() {
     let (mut state, job) = (with_queue(), JobId("r3".into()));
     let generation = generation(&state);
     let amend = |released| {

@@ -103,7 +103,7 @@ fn create_pin(state: &mut State, token: &str, name: &str, revision: &str) -> Rep
 }
 
 #[test]
-fn snapshot_10_keeps_teams_quotas_and_pushes() {
+fn snapshot_format_10_keeps_teams_quotas_and_pushes() {
     let mut state = with_tokens("a/t=org/*+base");
     assert_eq!(create_pin(&mut state, "t", "q", "r1"), Reply::Done);
     assert_eq!(apply(&mut state, quota(Some(99))), Reply::Done);

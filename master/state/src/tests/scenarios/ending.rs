@@ -129,7 +129,7 @@ fn new_recovery_epoch_gives_running_attempts_new_fencing_tokens() {
 }
 
 #[test]
-fn prune_keeps_only_the_newest_jobs_and_ids_within_the_count_limits() {
+fn prune_keeps_only_the_newest_jobs_and_job_ids_within_the_count_limits() {
     let mut w = World::new(1);
     let limits = Limits {
         max_terminal_jobs: 2,
@@ -227,7 +227,7 @@ fn cluster_version_never_decreases_and_gates_commands() {
 }
 
 #[test]
-fn damaged_or_newer_bytes_are_refused() {
+fn command_or_snapshot_that_is_damaged_or_has_a_newer_format_fails_to_decode() {
     let bytes = Command::Tick { now_ms: 1 }.encode();
     assert!(Command::decode(&[]).is_err());
     assert!(Command::decode(&[2, bytes[1], bytes[2]]).is_err());
@@ -239,7 +239,7 @@ fn damaged_or_newer_bytes_are_refused() {
 
 /// When a thousand jobs want one model, a command for one of them must not copy the records of the others.
 #[test]
-fn a_job_that_does_not_change_is_not_copied() {
+fn command_for_one_job_does_not_clone_the_record_of_another_job() {
     let mut w = World::new(4);
     w.create(0, 0, 0, &[0, 1]);
     w.create(1, 0, 0, &[0, 2]);

@@ -165,7 +165,7 @@ fn failed_download_counts_only_for_the_jobs_that_named_its_source() {
 }
 
 #[test]
-fn untried_source_goes_next_and_other_sources_failures_do_not_lengthen_the_delay() {
+fn job_with_an_untried_source_downloads_before_jobs_whose_sources_have_failed() {
     let mut w = World::at_version(OUTCOMES_CLUSTER_VERSION);
     (0..4).for_each(|job| w.create(job, 0, 0, &[0]));
     for job in 0..3 {
@@ -317,7 +317,7 @@ fn job_completes_with_the_new_path_of_a_moved_store() {
 }
 
 #[test]
-fn download_that_yields_is_queued_behind_other_jobs_and_does_not_count_as_a_failure() {
+fn stalled_download_is_requeued_behind_other_jobs_without_using_up_an_attempt() {
     let mut w = World::at_version(OUTCOMES_CLUSTER_VERSION);
     (0..2).for_each(|job| w.create(job, 0, 0, &[0]));
     for turn in 0..20 {

@@ -63,7 +63,7 @@ fn only_attempts_that_gain_less_than_one_percent_count_against_the_limit() {
 }
 
 #[test]
-fn progress_does_not_excuse_wrong_content_or_a_permanent_failure() {
+fn attempt_with_wrong_content_or_a_permanent_failure_counts_even_if_it_made_progress() {
     for (code, expected) in [
         ("checksum_mismatch", 3),
         ("source_changed", 3),
@@ -193,7 +193,7 @@ fn source_pause_applies_to_new_jobs_with_the_same_source_until_the_paused_jobs_e
 }
 
 #[test]
-fn upgrade_ends_a_download_on_the_seed_of_an_ended_job() {
+fn cluster_version_upgrade_stops_a_download_on_the_seed_of_an_ended_job() {
     let mut w = World::at_version(SCHEDULING_CLUSTER_VERSION - 1);
     w.create(0, 0, 0, &[0]);
     w.create_with(1, 0, 0, 1, &[1], |create| {

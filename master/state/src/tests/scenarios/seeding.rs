@@ -291,7 +291,7 @@ fn sealed_model_without_copies_is_downloaded_again_and_must_match_the_seal() {
 }
 
 #[test]
-fn different_content_under_a_live_or_sealed_name_is_a_conflict() {
+fn job_with_different_content_for_a_version_that_is_sealed_or_has_a_live_job_is_refused() {
     let mut w = World::new(2);
     w.create(0, 0, 0, &[0]);
     let conflict = |r: Reply| std::assert_matches!(r, Reply::ArtifactConflict { .. });

@@ -122,7 +122,7 @@ impl Walk {
         if asks && !next.askers.contains(&party) {
             next.askers.push(party);
         }
-        // A party's new pin takes over from its deleted one.
+        // If only this party's deleted pin protected the version, its new pin ends that protection.
         if step == Step::Pin
             && next.askers == [party]
             && next.state.provenance(model) == Some(&Provenance::Pinned)
@@ -178,7 +178,7 @@ impl Walk {
 }
 
 #[test]
-fn only_team_keeping_a_version_is_charged_for_it_and_others_cannot_make_it_evictable() {
+fn version_that_one_team_asked_to_keep_counts_against_its_quota_and_stays_protected() {
     for parties in [["a", "b"], ["b", "c"], [ADMIN, "b"]] {
         assert!(Walk::new().explore(parties, 5) > 1000);
     }
