@@ -67,7 +67,7 @@ pub enum BackupError {
     #[error("it is no backup of Mooncake distribution: {0}")]
     Foreign(String),
     /// The file is truncated or altered.
-    #[error("it is damaged: {0}. Take another one")]
+    #[error("it is damaged: {0}. Take a new backup")]
     Damaged(String),
     /// The file has this unknown format version, so a newer program wrote it.
     #[error(
@@ -178,7 +178,7 @@ pub fn verify(mut from: impl Read) -> Result<Backup, BackupError> {
         ));
     }
     if from.read(&mut [0])? != 0 {
-        return Err(BackupError::Damaged("more bytes follow behind its end".into()));
+        return Err(BackupError::Damaged("it has extra bytes after its end".into()));
     }
     let info = serde_json::from_slice(&info)
         .map_err(|error| BackupError::Damaged(format!("its description does not decode: {error}")))?;
@@ -189,7 +189,7 @@ pub fn verify(mut from: impl Read) -> Result<Backup, BackupError> {
 
 fn take(from: &mut impl Read, into: &mut [u8], what: &str) -> Result<(), BackupError> {
     from.read_exact(into).map_err(|error| match error.kind() {
-        io::ErrorKind::UnexpectedEof => BackupError::Damaged(format!("it ends within its {what}")),
+        io::ErrorKind::UnexpectedEof => BackupError::Damaged(format!("it is truncated in its {what}")),
         _ => error.into(),
     })
 }

@@ -248,7 +248,7 @@ impl<'a> Input<'a> {
         if self.0.is_empty() {
             Ok(())
         } else {
-            fail(format!("{} bytes too many", self.0.len()))
+            fail(format!("{} unexpected bytes at the end", self.0.len()))
         }
     }
 }

@@ -127,7 +127,7 @@ impl Rocks {
         let has_db = exists(&directory.join("CURRENT")).map_err(failed("looking for the database"))?;
         let has_witness = exists(&witness_path).map_err(failed("looking for the witness file"))?;
         if has_db && !has_witness {
-            let detail = "the file is missing beside a database".to_owned();
+            let detail = "the file is missing, although the database exists".to_owned();
             return Err(OpenError::Damaged {
                 path: path.to_owned(),
                 record: format!("file {WITNESS_FILE}"),
@@ -211,12 +211,12 @@ impl Rocks {
             // Sync the new directory entries, which must be as durable as the data that will be acknowledged inside
             // them.
             let sync = |directory: &Path| File::open(directory)?.sync_all();
-            sync(path).map_err(failed("syncing the new folder"))?;
+            sync(path).map_err(failed("syncing the new directory"))?;
             match sync(&path.join("..")) {
                 // An unreadable parent cannot be synced. On journaling file systems, syncing the directory has already
                 // stored its name.
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
-                result => result.map_err(failed("syncing the new folder's parent"))?,
+                result => result.map_err(failed("syncing the new directory's parent"))?,
             }
         }
         let found = db.latest_sequence_number();

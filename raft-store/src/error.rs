@@ -7,15 +7,20 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 /// The remedy that every error about damaged or lost data ends with.
-pub(crate) const REPLACE_MASTER: &str = "This master must not go on with what is left, because it may have promised what is \
-     gone. If the other masters are well: remove this one from the membership, move its data folder away, and add it \
-     again under a new node id. Otherwise restore the folder from a backup of the same instant, or a snapshot";
+pub(crate) const REPLACE_MASTER: &str = "This master must not run with the remaining data, because it may have \
+     acknowledged votes or log entries that are now lost. If the other masters are healthy, remove this one from the \
+     membership, move its data directory away, and add it again under a new node id. Otherwise restore the directory \
+     from a backup of the same instant, or a snapshot";
 
 /// Why a store cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// A file system operation in the data directory failed.
-    #[error("data folder {}: {what}: {error}. Check that the path exists, that this user may write there, and that the disk is not full", path.display())]
+    #[error(
+        "data directory {}: {what}: {error}. Check that the path exists, that this user may write there, and that \
+         the disk is not full",
+        path.display()
+    )]
     Directory {
         /// The directory or file.
         path: PathBuf,
@@ -25,7 +30,11 @@ pub enum OpenError {
         error: io::Error,
     },
     /// Another process has the data directory open.
-    #[error("data folder {}: another process has it open ({detail}). Two masters must never share a folder: stop the other one, or give each its own", path.display())]
+    #[error(
+        "data directory {}: another process has it open ({detail}). Two masters must never share a directory: stop \
+         the other one, or give each its own",
+        path.display()
+    )]
     Locked {
         /// The data directory.
         path: PathBuf,
@@ -33,7 +42,11 @@ pub enum OpenError {
         detail: String,
     },
     /// The data directory belongs to another cluster or node id.
-    #[error("data folder {}: its {what} is \"{found}\", but this process was started with \"{wanted}\". Nothing was changed. Correct the flag or the path; a folder never moves to another cluster or node id", path.display())]
+    #[error(
+        "data directory {}: its {what} is \"{found}\", but this process was started with \"{wanted}\". Nothing was \
+         changed. Correct the flag or the path; a data directory cannot be reused for another cluster or node id",
+        path.display()
+    )]
     Foreign {
         /// The data directory.
         path: PathBuf,
@@ -45,7 +58,10 @@ pub enum OpenError {
         wanted: String,
     },
     /// Stored data is damaged or missing.
-    #[error("data folder {}: {record} is damaged: {detail}. Nothing was changed. {REPLACE_MASTER}", path.display())]
+    #[error(
+        "data directory {}: {record} is damaged: {detail}. Nothing was changed. {REPLACE_MASTER}",
+        path.display()
+    )]
     Damaged {
         /// The directory or file.
         path: PathBuf,
@@ -55,7 +71,11 @@ pub enum OpenError {
         detail: String,
     },
     /// A newer release wrote the data.
-    #[error("data folder {}: {record} has format version {found}, this program knows {known}. Nothing was changed. Start the newer program again", path.display())]
+    #[error(
+        "data directory {}: {record} has format version {found}, but this program supports only {known}. Nothing was \
+         changed. Start the newer release that wrote it",
+        path.display()
+    )]
     Newer {
         /// The directory or file.
         path: PathBuf,
@@ -67,7 +87,7 @@ pub enum OpenError {
         known: u64,
     },
     /// A recovery or restore of the data directory was interrupted.
-    #[error("data folder {}: {what} was begun here and not finished. {advice}", path.display())]
+    #[error("data directory {}: {what} was interrupted. {advice}", path.display())]
     Unfinished {
         /// The data directory.
         path: PathBuf,
@@ -77,7 +97,7 @@ pub enum OpenError {
         advice: &'static str,
     },
     /// The data directory is not suitable for the requested recovery or restore.
-    #[error("data folder {}: {detail}. Nothing was changed", path.display())]
+    #[error("data directory {}: {detail}. Nothing was changed", path.display())]
     Unfit {
         /// The data directory.
         path: PathBuf,
@@ -85,7 +105,10 @@ pub enum OpenError {
         detail: String,
     },
     /// RocksDB failed in another way.
-    #[error("data folder {}: {what}: {detail}. Check the disk (free space, `dmesg`) and start again", path.display())]
+    #[error(
+        "data directory {}: {what}: {detail}. Check the disk (free space, `dmesg`) and start again",
+        path.display()
+    )]
     Database {
         /// The data directory.
         path: PathBuf,
@@ -95,7 +118,11 @@ pub enum OpenError {
         detail: String,
     },
     /// The state machine cannot decode the snapshot.
-    #[error("snapshot {}: its checksum is right, but the state machine refuses it: {detail}. Start the program that wrote it, or a newer one", path.display())]
+    #[error(
+        "snapshot {}: its checksum is right, but the state machine refuses it: {detail}. Start the program that \
+         wrote it, or a newer one",
+        path.display()
+    )]
     Restore {
         /// The snapshot file.
         path: PathBuf,
@@ -131,7 +158,7 @@ impl Fatal {
             true
         });
         if first {
-            tracing::error!(error = %what, "the Raft store failed: this process must end and be started again");
+            tracing::error!(error = %what, "the Raft store failed: this process must exit and be restarted");
         }
         io::Error::other(what.to_string())
     }
@@ -146,7 +173,7 @@ impl Fatal {
         match self.get() {
             None => Ok(()),
             Some(what) => Err(io::Error::other(format!(
-                "the store failed earlier and takes nothing any more: {what}"
+                "the Raft store accepts no more writes after an earlier failure: {what}"
             ))),
         }
     }

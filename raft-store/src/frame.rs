@@ -21,7 +21,7 @@ pub(crate) enum FrameError {
     Short(usize),
     #[error("its format version is {0}, this program knows {VERSION}")]
     Version(u8),
-    #[error("its checksum is {stored:08x}, its content gives {computed:08x}")]
+    #[error("its stored checksum is {stored:08x}, but that of its content is {computed:08x}")]
     Checksum { stored: u32, computed: u32 },
 }
 

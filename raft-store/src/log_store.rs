@@ -344,7 +344,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             .max();
         if let Some(kept) = kept.filter(|kept| *kept >= from) {
             return Err(self.log.fatal.set(format!(
-                "entries from {from} on were to be removed, but all up to {kept} are committed"
+                "cannot truncate the log from entry {from}, because entries up to {kept} are committed"
             )));
         }
         let last = match from.checked_sub(1) {

@@ -162,8 +162,7 @@ pub(crate) fn read(database: &Database) -> Result<(Option<Identity>, Meta), Open
         _ => Err(OpenError::Damaged {
             path: path.to_owned(),
             record: "the identity".into(),
-            detail: "of format version, cluster id, node id and disk id some are there and some are missing"
-                .into(),
+            detail: "some of its records (format version, cluster id, node id, disk id) are missing".into(),
         }),
     }
 }

@@ -75,7 +75,7 @@ impl Offline {
         }
         let unfinished_restore = |marker: &Option<Marker>| match marker {
             Some(marker) if marker.what != RECOVER => Err(unfit(
-                "`restore` was begun on it and not finished: delete the folder and run `restore` again",
+                "a `restore` into it was interrupted: delete the directory and run `restore` again",
             )),
             _ => Ok(()),
         };
@@ -215,7 +215,7 @@ impl Offline {
         }
         if steps >= 3 {
             self.end_log(&new.meta)
-                .map_err(self.failed("ending the old log"))?;
+                .map_err(self.failed("discarding the old log"))?;
         }
         Ok(())
     }
@@ -326,8 +326,8 @@ pub(crate) fn check_finished(path: &Path) -> Result<(), OpenError> {
         return Ok(());
     };
     let advice = match what == RECOVER {
-        true => "Run it again: it goes on where it stopped",
-        false => "Delete the folder and run it again",
+        true => "Run it again: it resumes where it stopped",
+        false => "Delete the directory and run it again",
     };
     Err(OpenError::Unfinished {
         path: path.to_owned(),

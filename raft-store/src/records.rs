@@ -85,7 +85,7 @@ pub(crate) fn read(database: &Database, start: u64, end: u64, limit_bytes: usize
             )
         };
         let (stored_key, value) = match records.next() {
-            None => return Err(bad("it is missing, and nothing comes behind it")),
+            None => return Err(bad("it is missing, and so are all later records")),
             Some(Err(error)) => return Err(bad(&error.to_string())),
             Some(Ok(record)) => record,
         };

@@ -90,7 +90,7 @@ impl Snapshots {
                 error,
             }
         };
-        create_private_dir(directory).map_err(failed("creating the snapshot folder"))?;
+        create_private_dir(directory).map_err(failed("creating the snapshot directory"))?;
         let (mut whole, mut leftovers) = (Vec::new(), Vec::new());
         for entry in fs::read_dir(directory).map_err(failed("listing the snapshots"))? {
             let path = entry.map_err(failed("listing the snapshots"))?.path();
@@ -99,7 +99,7 @@ impl Snapshots {
                 Some(name) if name.ends_with(PARTIAL_SUFFIX) => leftovers.push(path),
                 // The store did not create this file, so it does not remove it.
                 _ => {
-                    tracing::warn!(path = %path.display(), "a file in the snapshot folder that is no snapshot")
+                    tracing::warn!(path = %path.display(), "ignoring an unknown file in the snapshot directory")
                 }
             }
         }
@@ -111,7 +111,7 @@ impl Snapshots {
         leftovers.append(&mut whole);
         // The directory's own entry must be durable too, before a snapshot in it is relied on.
         for directory in [Some(directory), directory.parent()].into_iter().flatten() {
-            sync_directory(directory).map_err(failed("syncing the snapshot folder"))?;
+            sync_directory(directory).map_err(failed("syncing the snapshot directory"))?;
         }
         Ok(Self {
             writing_since: Mutex::default(),

@@ -221,7 +221,7 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for StateMachineStore<M> {
             let installed = (|| {
                 let (meta, mut state) = snapshot.state()?;
                 if meta != announced {
-                    let what = format!("the snapshot's own meta is {meta}, announced was {announced}");
+                    let what = format!("the snapshot's metadata is {meta}, but {announced} was announced");
                     return Err(io::Error::new(io::ErrorKind::InvalidData, what));
                 }
                 // Decode under the read lock, so that readers can use the old state meanwhile. A large snapshot takes

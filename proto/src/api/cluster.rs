@@ -231,7 +231,7 @@ impl MasterProblemCode {
             Self::MasterHttpUnreachable => {
                 "Check its HTTP address, the firewall between the masters, and its limit of open files"
             }
-            Self::TooFewVoters => "Add a third with `mooncakectl cluster add RPC_ADDRESS --promote`",
+            Self::TooFewVoters => "Add a third voter with `mooncakectl cluster add RPC_ADDRESS --promote`",
             Self::ClusterSplit => {
                 "Two clusters are running, and each keeps its nodes. Back up both with --stale, and stop the masters of \
                  one. If you keep the lower recovery epoch, then run `mooncake_master recover` there to regain all nodes"

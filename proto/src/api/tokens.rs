@@ -13,7 +13,7 @@ const HUB_TOKEN_PREFIX: &str = "hf_mct";
 
 /// The end of an error message about a token that was restored from a backup and is not confirmed yet.
 pub const CONFIRM_TOKENS_ADVICE: &str =
-    "was restored from a backup, and opens nothing until an admin runs `mooncakectl token confirm`";
+    "was restored from a backup, and is not accepted until an admin runs `mooncakectl token confirm`";
 
 /// Rewrites a generated token to look like a Hugging Face token. Every port accepts both spellings.
 pub fn hub_spelling(token: &str) -> String {

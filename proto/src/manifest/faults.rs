@@ -68,7 +68,7 @@ impl Faults {
             listed.push(Fault {
                 pointer: String::new(),
                 code: "too_many_faults".into(),
-                detail: format!("{more} more faults are not listed"),
+                detail: format!("{more} more validation errors are not listed"),
             });
         }
         listed
@@ -94,6 +94,9 @@ mod tests {
         let listed = all.into_vec();
         assert_eq!(listed.len(), MAX_FAULTS + 1);
         assert_eq!(listed[60].pointer, "/0");
-        assert_eq!(listed[MAX_FAULTS].detail, "215 more faults are not listed");
+        assert_eq!(
+            listed[MAX_FAULTS].detail,
+            "215 more validation errors are not listed"
+        );
     }
 }

@@ -570,7 +570,7 @@ fn exceeded_limits_give_validation_errors() {
         run(body).unwrap_err()
     };
     assert_eq!(faults.len(), 101);
-    assert!(faults[100].detail.contains("400 more") || faults[100].detail.contains("more faults"));
+    assert!(faults[100].detail.contains("400 more") || faults[100].detail.contains("more validation errors"));
 }
 
 /// The replica count is compared with the number of distinct nodes that the request names, including the seed.

@@ -202,7 +202,7 @@ impl Validator {
 
     fn required<T>(&mut self, value: Option<T>, pointer: impl Into<String>) -> Option<T> {
         if value.is_none() {
-            self.fault(pointer, "missing", "this member is required");
+            self.fault(pointer, "missing", "this field is required");
         }
         value
     }

@@ -195,9 +195,9 @@ async fn restore_creates_a_data_directory_and_never_overwrites_one() {
     );
     // After an interrupted restore, every operation refuses the directory and gives the remedy.
     std::fs::write(path.join("unfinished"), "`restore`\n").unwrap();
-    assert!(refused(&path).contains("Delete the folder"));
+    assert!(refused(&path).contains("Delete the directory"));
     let again = create_directory(&path, "test-cluster", 1, "disk", &new_life(5, "disk"));
-    assert!(again.unwrap_err().to_string().contains("Delete the folder"));
+    assert!(again.unwrap_err().to_string().contains("Delete the directory"));
     assert!(matches!(Offline::open(&path), Err(OpenError::Unfit { .. })));
 }
 

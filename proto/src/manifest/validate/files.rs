@@ -98,7 +98,7 @@ impl Validator {
         for (i, file) in files.iter().enumerate() {
             let pointer = format!("/manifest/files/{i}/path");
             let Some(path) = file.path.as_deref() else {
-                self.fault(pointer, "missing", "this member is required");
+                self.fault(pointer, "missing", "this field is required");
                 continue;
             };
             if let Err((code, detail)) = check_path(path) {
@@ -116,7 +116,7 @@ impl Validator {
             for (end, _) in path.match_indices('/') {
                 if let Some(&file) = seen.get(&path[..end]) {
                     let detail = format!(
-                        "'{}' is a file here, but '{}' (/manifest/files/{i}) needs a folder there",
+                        "'{}' is a file here, but '{}' (/manifest/files/{i}) needs a directory there",
                         cut(&path[..end]),
                         cut(path)
                     );
@@ -269,7 +269,7 @@ impl Validator {
             }
         } else if size == Some(0) && checksum.excludes_empty_file() {
             let detail = format!(
-                "the file is empty, but this is not the SHA-256 of an empty text ({})",
+                "the file is empty, but this is not the SHA-256 of an empty file ({})",
                 Digest::sha256(b"")
             );
             self.fault(pointer, "checksum_mismatch_empty", detail);

@@ -19,7 +19,7 @@ pub(super) fn check_path(path: &str) -> Result<(), (&'static str, String)> {
         return Err((
             "absolute_path",
             format!(
-                "'{}' is absolute: write it relative to the model's folder",
+                "'{}' is absolute: write it relative to the model's directory",
                 cut(path)
             ),
         ));
@@ -52,7 +52,7 @@ pub(super) fn check_path(path: &str) -> Result<(), (&'static str, String)> {
                 return Err((
                     "path_escapes",
                     format!(
-                        "'{}' has the component '{component}', which may leave the folder",
+                        "'{}' has the component '{component}', which may point outside the model's directory",
                         cut(path)
                     ),
                 ));
