@@ -156,7 +156,7 @@ mod tests {
         let fault = |pointer: &str| Fault {
             pointer: pointer.into(),
             code: "missing".into(),
-            detail: "this member is required".into(),
+            detail: "this field is required".into(),
         };
         let problem = Problem::new(ProblemCode::InvalidRequest, "2 faults")
             .with_errors(vec![fault("/model"), fault("")]);

@@ -303,7 +303,7 @@ async fn leadership_transfer_makes_the_requested_master_the_leader() -> Result<(
     silent(&cluster, leader, gone, 1000).await?;
     let before = ctl(&cluster, &[leader], &["cluster", "status"]).await?["term"].clone();
     let gone_id = (gone + 1).to_string();
-    let says = ["(409)", "was not handed over", "has not responded for"];
+    let says = ["(409)", "was not transferred", "has not responded for"];
     refused(&cluster, &[leader], &["cluster", "transfer", &gone_id], &says).await?;
     let status = ctl(&cluster, &[leader], &["cluster", "status"]).await?;
     assert_eq!(status["term"], before, "nobody was asked to stand: {status:#}");

@@ -398,7 +398,7 @@ async fn validation_errors_beyond_the_first_100_are_counted_in_one_entry() -> Re
     );
     // The unlisted errors are 20 invalid targets and the unknown seed.
     assert_eq!(found[100]["code"], "too_many_faults");
-    assert_eq!(found[100]["detail"], "21 more faults are not listed");
+    assert_eq!(found[100]["detail"], "21 more validation errors are not listed");
     Ok(())
 }
 

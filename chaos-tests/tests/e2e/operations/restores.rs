@@ -384,7 +384,7 @@ async fn survivor_recovers_from_quorum_loss_and_nodes_ignore_the_old_masters() -
     let survivors_log = eventually("the survivor says who is left over", async || {
         let log = bed.cluster.masters[survivor].log();
         Ok(log
-            .contains("belongs to an old life of this cluster")
+            .contains("belongs to a previous recovery epoch of this cluster")
             .then_some(log))
     })
     .await?;
