@@ -115,7 +115,7 @@ async fn yaml_with_excessive_alias_expansion_or_nesting_is_refused() {
                 "x".repeat(300_000),
                 "!a b,".repeat(100_000)
             ),
-            "tag",
+            "directive",
         ),
         ((0..50_000).map(|n| format!("%TAG !{n}! x\n")).collect(), "%TAG"),
     ] {
