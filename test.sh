@@ -11,7 +11,7 @@ unset CDPATH
 cd "$(dirname "$0")"
 
 default=(fmt core)
-ci=(clippy shellcheck lint deny reuse testbed crash sabotage simulation tiers simulator e2e chaos quickstart readme rdma)
+ci=(clippy shellcheck lint deny testbed crash sabotage simulation tiers simulator e2e chaos quickstart readme rdma)
 long=(workflows load wide rdma-all engines ui monitoring openapi deploy docker kubernetes portable upgrade replay fuzz year)
 is_step() { [[ " ${default[*]} ${ci[*]} ${long[*]} " == *" $1 "* ]]; }
 only=()
@@ -42,10 +42,11 @@ passed=0 failed=0 skipped=0 table=()
 
 is_selected() { [[ " ${only[*]} " == *" $1 "* ]]; }
 
-# count LOG: prints how many tests passed, failed and were skipped. nextest calls other steps' tests skipped, so the step
-# `tiers` finds the ignored ones.
+# count LOG: prints how many tests passed, failed and were skipped. The tests of other steps do not count as skipped,
+# because the step `tiers` checks that each test runs somewhere.
 count() {
     awk '/^test result: / { p += $4; f += $6; s += $8 }
+        / ignored, a simulation$/ { s-- }
         /^ *Summary \[/ { sub(/.*\] /, ""); p += $4; f += $1 - $4 }
         END { print p + 0, f + 0, s + 0 }' "$1"
 }
@@ -115,46 +116,32 @@ tools=(--bin=mooncake_kubernetes --example=rdma_probe)
 ! is_selected wide || tools+=(--bin=wide)
 ! is_selected ui || tools+=(--example=simulated_nodes)
 
-# These take too long for the default tier.
-simulations=(placement::tests:: simulation::tests:: tests::properties:: tests::history:: store::tests::model::
-    slots_follow_ranks_and_every_job_ends)
-# These end-to-end tests move gigabytes, or have hundreds of jobs or thousands of callers.
-load_tests=(two_hundred_jobs_at_once an_edit_to_a_model_of_1_gib weights_and_deltas_of_ten_times_the_memory_budget balancer_load::)
-# What each step passes to its test runner. Unit tests share the plain build, and the others the optimized one.
+# What each of nextest's profiles needs to have built. Unit tests share the plain build, and the others the optimized one.
 declare -A targets=(
-    [core]="--exclude=mooncake-testbed --exclude=mooncake-chaos --exclude=mooncake-fuzz --tests -- ${simulations[*]/#/--skip }"
-    [simulation]="--profile=slow --lib --example=simulate_broadcast -- ${simulations[*]}"
-    [testbed]="--tests -E package(/^mooncake-(testbed|chaos)$/)"
-    [e2e]="$optimized --test e2e -- ${load_tests[*]/#/--skip }" [load]="--profile=slow $optimized --test e2e -- ${load_tests[*]}"
-    [chaos]="$optimized --test chaos --test tools" [crash]="$optimized --test store_crash" [sabotage]="$optimized --test sabotage")
+    [testbed]="--lib --bin=distribution --bin=overload"
+    [simulation]="--lib --example=simulate_broadcast --run-ignored=only"
+    [crash]="$optimized --test=store_crash"
+    [sabotage]="$optimized --test=sabotage"
+    [chaos]="$optimized --test=chaos --test=tools"
+    [e2e]="$optimized --test=e2e"
+    [load]="$optimized --test=e2e"
+)
 
-# In every step, RUST_TEST_THREADS overrides the number of tests that run concurrently.
-core() {
-    # shellcheck disable=SC2086 # a list of arguments
-    RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((2 * cores))} cargo test --workspace --no-fail-fast ${targets[core]}
-}
-
-# nextest STEP THREADS: .config/nextest.toml has the time limits.
+# nextest PROFILE [THREADS]: runs a profile of .config/nextest.toml. RUST_TEST_THREADS overrides the number of threads.
 nextest() {
-    local arguments=${targets[$1]}
-    [[ $arguments = *"-E "* ]] || arguments="-E all() $arguments"
-    # shellcheck disable=SC2086
-    cargo nextest run --color=never --workspace --test-threads="${RUST_TEST_THREADS:-$2}" ${arguments/-E /"-E test(/${TESTS:-.}/)&"}
+    local threads=${RUST_TEST_THREADS:-${2:-}}
+    # shellcheck disable=SC2086 # a list of arguments
+    cargo nextest run --color=never --workspace --profile="$1" ${targets[$1]} \
+        ${threads:+"--test-threads=$threads"} ${TESTS:+"--filterset=test(/$TESTS/)"}
 }
 
-# The second command selects the examples in the documentation, which nextest cannot run.
-testbed() { nextest testbed "$cores" && cargo test --quiet --workspace -- chaos-tests/src/; }
-
-# Beside --tests, Cargo ignores the tests that are selected by name.
-clippy() {
-    cargo clippy --quiet --workspace --lib --bins --examples --tests -- -D warnings &&
-        cargo clippy --quiet --workspace --test e2e --test chaos --test tools -- -D warnings
-}
+# nextest cannot run the examples in the documentation.
+testbed() { nextest testbed "$cores" && cargo test --quiet --workspace --doc; }
 
 # One package, because optimizing the others' tests takes longer than compiling its dependencies again.
 year() {
-    cargo nextest run --profile=year -p mooncake-master --config=.cargo/optimized.toml --config=profile.dev.package.mooncake-{master,state}.opt-level=2 \
-        --lib a_fleet_runs_for_a_year "$@"
+    cargo nextest run --profile=year --run-ignored=only -p mooncake-master --lib \
+        --config=.cargo/optimized.toml --config=profile.dev.package.mooncake-{master,state}.opt-level=2 "$@"
 }
 
 years() { MOONCAKE_SEED=${MOONCAKE_SEED:-2,3,4} year && MOONCAKE_YEAR=full year; }
@@ -167,23 +154,24 @@ cores=$(nproc)
 cores=$((cores < 4 ? cores : 4))
 
 step fmt cargo fmt --check
-step core core
-step clippy clippy
+RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((2 * cores))} step core cargo test --no-fail-fast
+step clippy cargo clippy --quiet --workspace --all-targets "${mooncake_fault_features[@]}" -- -D warnings
 step testbed testbed
 # The run reports a failed build.
 ! is_selected simulation || cargo test --quiet --workspace --lib --example=simulate_broadcast --no-run || true
 start simulation when_idle nextest simulation "$cores"
-start crash nextest crash 1
+start crash nextest crash
 step shellcheck shellcheck -x scripts/test-{deploy,docker,engines,monitoring,openapi,portable,replay,sources,tiers,ui,upgrade}.sh \
-    scripts/{bench-hub,bench-push,bench-sources,build,env,fuzz,lint,prerequisites,release-bin,rocksdb,training-tools}.sh \
-    .cargo/rustc.sh .ci/{directory,run,test-directory} scripts/clients/test.sh chaos-tests/fuzz/instrument.sh \
+    scripts/{bench-hub,bench-push,bench-sources,build,env,fuzz,lint,prerequisites,release-bin,rocksdb,rustc,training-tools}.sh \
+    .ci/run scripts/clients/test.sh chaos-tests/fuzz/instrument.sh \
     deploy/{build-portable.sh,package.sh,quickstart*.sh,wheel.sh,compose/init.sh,tests/node.sh,debian/p*}
 step lint scripts/lint.sh
 step deny cargo deny --locked check licenses sources
-step reuse .ci/test-directory
-step sabotage built nextest sabotage 1
+step sabotage built nextest sabotage
 collect crash
-step tiers scripts/test-tiers.sh "${targets[@]}"
+profiles=()
+for profile in "${!targets[@]}"; do profiles+=("--workspace --profile=$profile ${targets[$profile]}"); done
+step tiers scripts/test-tiers.sh --tests "${profiles[@]}"
 step simulator built simulator
 step e2e built nextest e2e $((3 * cores))
 step chaos built nextest chaos $((cores + 1))
@@ -194,7 +182,7 @@ step readme built scripts/test-manual.py "$bin"
 collect rdma
 collect simulation
 step workflows actionlint
-step load built nextest load 1
+step load built nextest load
 step wide built "$bin/wide" --shard 512MiB
 step rdma-all built env RDMA_TEST_BIN_DIR="$bin" RDMA_TEST_KERNELS="${RDMA_TEST_KERNELS:-stock}" crates/rdma/vm/test.sh --all
 ! is_selected year || year --no-run || true

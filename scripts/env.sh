@@ -9,8 +9,9 @@ export PIP_CONSTRAINT=file://${mooncake_checkout// /%20}/scripts/python-constrai
 
 # Cargo's options for the programs that the `ci` and `long` tiers test. The programs inject no fault until a test sets
 # FAILPOINTS, MOONCAKE_SABOTAGE or MOONCAKE_STALLS.
+mooncake_fault_features=(--features=mooncake-{client/failpoints,master/sabotage,testbed/sabotage})
 # shellcheck disable=SC2034 # for the scripts that source this file
-mooncake_test_build=(--config=.cargo/optimized.toml --features=mooncake-{client/failpoints,master/sabotage,testbed/sabotage})
+mooncake_test_build=(--config=.cargo/optimized.toml "${mooncake_fault_features[@]}")
 
 # For builds of other trees, which do not read this checkout's Cargo configuration.
 export_rocksdb() {

@@ -29,7 +29,6 @@ need "git cat-file -e 228eae4" "the releases' commits. Run 'git fetch --unshallo
 # add PACKAGES STEP...
 add() { ! selected "${@:2}" >/dev/null || read -ra packages <<<"${packages[*]} $1"; }
 add shellcheck shellcheck workflows
-add rsync reuse
 add "jq openssl" readme
 add python3-venv lint e2e load quickstart readme engines openapi deploy kubernetes portable
 add "e2fsprogs mount iproute2 nftables openssl" crash sabotage e2e chaos load wide deploy kubernetes upgrade

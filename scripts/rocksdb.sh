@@ -1,9 +1,14 @@
 #!/usr/bin/env bash
 # Installs RocksDB as a shared library in the user's cache, and tells Cargo about it in .cargo/local.toml.
+# That file also turns on the compiler wrapper, which lets the programs find the library at run time.
 # It takes conda-forge's build if micromamba can install that, and otherwise compiles an unoptimized one.
 # With ROCKSDB_LIB_DIR or ROCKSDB_COMPILE=1 set, it leaves the choice to librocksdb-sys.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+config='# Written by scripts/rocksdb.sh.
+[build]
+rustc-workspace-wrapper = "scripts/rustc.sh"'
+[ -e .cargo/local.toml ] || echo "$config" >.cargo/local.toml
 [ -z "${ROCKSDB_COMPILE:-}${ROCKSDB_LIB_DIR:-}" ] || exit 0
 . scripts/env.sh
 
@@ -55,7 +60,7 @@ if [ ! -e "$prebuilt/complete" ] && ! download; then
     [ -e "$compiled/complete" ] || compile
 fi
 
-config="# Written by scripts/rocksdb.sh.
+config+="
 [env]
 ROCKSDB_LIB_DIR = '''$prefix/lib'''"
 [ "$(cat .cargo/local.toml 2>/dev/null)" = "$config" ] || echo "$config" >.cargo/local.toml

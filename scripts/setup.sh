@@ -60,11 +60,4 @@ if [ ${#packages[@]} -gt 0 ]; then
     done
 fi
 
-[ -z "$skips_rocksdb" ] || exit 0
-scripts/rocksdb.sh
-
-# .ci/directory looks here for builds that CI can reuse.
-. scripts/env.sh
-mkdir -p "$mooncake_cache/checkouts"
-find "$mooncake_cache/checkouts" -xtype l -delete
-ln -sfn "$mooncake_checkout" "$mooncake_cache/checkouts/$(cksum <<<"$mooncake_checkout" | tr ' ' -)"
+[ -n "$skips_rocksdb" ] || scripts/rocksdb.sh

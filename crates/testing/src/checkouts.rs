@@ -1,4 +1,4 @@
-//! Checks that several checkouts can share one Cargo target directory.
+//! Checks that the optional compiler wrapper lets several checkouts share one Cargo target directory.
 
 use std::{fs, process::Command};
 
@@ -8,11 +8,10 @@ fn checkouts_that_share_a_target_directory_each_run_their_own_build() {
     for name in ["first", "second"] {
         let checkout = root.path().join(name);
         fs::create_dir_all(checkout.join("src")).unwrap();
-        fs::create_dir(checkout.join(".cargo")).unwrap();
         // Use `cp`, not `fs::copy`: a process that another test forks meanwhile would keep the script open for writing.
         let mut copy = Command::new("cp");
-        copy.args(["../../.cargo/config.toml", "../../.cargo/rustc.sh"]);
-        assert!(copy.arg(checkout.join(".cargo")).status().unwrap().success());
+        copy.arg("../../scripts/rustc.sh").arg(&checkout);
+        assert!(copy.status().unwrap().success());
         let manifest = "[package]\nname = 'demo'\nedition = '2021'\n[workspace]";
         fs::write(checkout.join("Cargo.toml"), manifest).unwrap();
         fs::write(
@@ -30,6 +29,7 @@ fn checkouts_that_share_a_target_directory_each_run_their_own_build() {
         let output = Command::new("cargo")
             .args(["run", "--offline", "--color=never"])
             .current_dir(root.path().join(name))
+            .env("RUSTC_WORKSPACE_WRAPPER", root.path().join(name).join("rustc.sh"))
             .env("CARGO_TARGET_DIR", root.path().join("target"))
             .output()
             .unwrap();

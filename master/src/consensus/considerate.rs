@@ -233,7 +233,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn throttled_tcp_stream_delivers_all_bytes_and_reads_its_round_trip_time_from_the_kernel() -> io::Result<()> {
+    async fn throttled_tcp_stream_delivers_all_bytes_and_reads_its_round_trip_time_from_the_kernel()
+    -> io::Result<()> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let near = tokio::net::TcpStream::connect(listener.local_addr()?).await?;
         let (mut far, _) = listener.accept().await?;

@@ -21,6 +21,7 @@ fn many(followers: usize) -> Scenario {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn broadcast_runs_at_link_speed_regardless_of_node_count() {
     let one = run(&shaped(1));
     let eight = run(&shaped(8));
@@ -47,12 +48,14 @@ fn broadcast_runs_at_link_speed_regardless_of_node_count() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn terabyte_model_transfers_at_link_speed() {
     let r = run(&Scenario::uniform(2, 200 * 1193, 4 << 20, 12.5e9));
     assert!(r.ratio() <= 1.05 && r.seed_copies <= 1.02, "{r:?}");
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn replication_overlaps_with_the_download_from_the_source() {
     let mut s = shaped(8);
     s.source_bytes_per_s = Some(LINK / 2.0);
@@ -62,6 +65,7 @@ fn replication_overlaps_with_the_download_from_the_source() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn seed_with_a_four_times_faster_link_still_sends_about_one_copy() {
     let mut s = shaped(8);
     s.nodes[0].up_bytes_per_s *= 4.0;
@@ -71,6 +75,7 @@ fn seed_with_a_four_times_faster_link_still_sends_about_one_copy() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn slow_nodes_do_not_slow_down_the_others() {
     let mut s = shaped(8);
     for slow in [3, 6] {
@@ -85,6 +90,7 @@ fn slow_nodes_do_not_slow_down_the_others() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn node_dying_and_node_joining_midway_do_not_delay_the_broadcast() {
     let whole = run(&shaped(8)).makespan_s.unwrap();
     let mut s = shaped(8);
@@ -97,6 +103,7 @@ fn node_dying_and_node_joining_midway_do_not_delay_the_broadcast() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn mesh_with_bounded_neighbours_stays_close_to_link_speed() {
     let r = run(&many(200));
     assert!(r.neighbours_max <= mooncake_proto::mesh::MAX_NEIGHBOURS, "{r:?}");
@@ -107,6 +114,7 @@ fn mesh_with_bounded_neighbours_stays_close_to_link_speed() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn each_rack_imports_the_model_about_once() {
     let mut s = many(120).in_racks(4);
     s.spine = Some(0.25);
@@ -122,6 +130,7 @@ fn each_rack_imports_the_model_about_once() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn a_gateway_with_a_slow_uplink_does_not_hold_up_its_rack() {
     let mut s = shaped(16).in_racks(2);
     // This gateway imports an eighth of its rack's blocks. Waiting for it would take 3.5 times the lower bound.
@@ -132,6 +141,7 @@ fn a_gateway_with_a_slow_uplink_does_not_hold_up_its_rack() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn surviving_nodes_finish_when_peers_or_the_seed_die() {
     let mut s = many(120);
     for i in 0..6 {
@@ -149,6 +159,7 @@ fn surviving_nodes_finish_when_peers_or_the_seed_die() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn frozen_node_does_not_block_the_others_and_finishes_after_thawing() {
     let mut s = shaped(8);
     s.nodes[4].frozen_us = Some((5_000_000, 60_000_000));
@@ -159,6 +170,7 @@ fn frozen_node_does_not_block_the_others_and_finishes_after_thawing() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn corrupt_peer_is_disconnected_after_one_block() {
     let mut s = many(80);
     s.nodes[9].corrupts = true;
@@ -177,12 +189,14 @@ fn corrupt_peer_is_disconnected_after_one_block() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn simulation_is_deterministic() {
     let s = many(80).in_racks(2);
     assert_eq!(run(&s), run(&s));
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn block_enters_each_zone_once_and_does_not_return() {
     for (s, max_ratio) in [
         (shaped(8).in_racks(3), 1.1),
@@ -200,6 +214,7 @@ fn block_enters_each_zone_once_and_does_not_return() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn late_node_fetches_only_from_its_own_zone() {
     let mut s = shaped(7).in_racks(6);
     s.nodes[7].joins_us = 30_000_000;
@@ -208,6 +223,7 @@ fn late_node_fetches_only_from_its_own_zone() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn rollout_survives_the_loss_of_a_zone_or_of_the_seeds_relays() {
     for lost in [&[1, 4, 7][..], &[3, 6]] {
         let mut s = shaped(8).in_racks(3);
@@ -222,6 +238,7 @@ fn rollout_survives_the_loss_of_a_zone_or_of_the_seeds_relays() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn late_node_fetches_from_another_zone_only_if_its_own_is_very_slow() {
     for (up_bytes_per_s, leaves) in [(2e6, false), (1e5, true)] {
         let mut s = Scenario::uniform(4, 256, BLOCK, LINK).in_racks(2);

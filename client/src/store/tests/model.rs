@@ -347,11 +347,13 @@ fn first_violation() -> Option<String> {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn store_never_serves_a_wrong_byte_under_random_operations_and_file_damage() {
     assert_eq!(first_violation(), None);
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn random_operations_detect_bugs_injected_into_the_store() {
     for (bug, promise) in [
         ("version::reuse_descriptors", ""),

@@ -460,6 +460,7 @@ fn pin_name(pin: usize) -> String {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn a_fleet_runs_for_a_year() {
     let size = match std::env::var("MOONCAKE_YEAR").as_deref() {
         Ok("full") => FULL,
@@ -475,6 +476,7 @@ fn a_fleet_runs_for_a_year() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn simulated_year_detects_every_injected_bug() {
     let faults = [
         (Fault::KeepersAreNotReread, "removed the last intact copy"),

@@ -389,6 +389,7 @@ impl Dice {
 
 /// Runs random histories of jobs, blocked transfers, failures and node deaths.
 #[test]
+#[ignore = "a simulation"]
 fn slots_follow_ranks_and_every_job_ends() {
     const NODES: usize = 5;
     let (mut completed, mut failed, mut waited) = (0, 0, 0);

@@ -516,6 +516,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "a simulation"]
     fn random_commands_keep_all_invariants_and_replay_to_the_same_digest(ops in ops()) {
         let mut state = State::new();
         let history = run(&mut state, &ops).map_err(TestCaseError::fail)?;
@@ -529,6 +530,7 @@ proptest! {
 
     /// Random bytes hardly ever decode, so this also changes one byte in each encoding of a real history.
     #[test]
+    #[ignore = "a simulation"]
     fn decoding_arbitrary_bytes_never_panics_and_round_trips(
         noise in prop::collection::vec(any::<u8>(), 0..200),
         ops in ops(),
@@ -565,6 +567,7 @@ fn round_trip(bytes: &[u8]) -> Vec<Vec<u8>> {
 
 /// Checks that the generator reaches the interesting states. Otherwise the properties could hold vacuously.
 #[test]
+#[ignore = "a simulation"]
 fn generator_reaches_every_job_status() {
     use proptest::{
         strategy::ValueTree,

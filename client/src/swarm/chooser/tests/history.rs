@@ -39,6 +39,7 @@ proptest! {
     /// For any sequence of events, the chooser makes only valid requests, keeps its counts consistent, and eventually
     /// fetches every block that some peer has.
     #[test]
+    #[ignore = "a simulation"]
     fn random_events_keep_invariants_and_all_available_blocks_are_fetched(blocks in 1u32..150, ops in prop::collection::vec(op(), 0..400)) {
         let mut c = chooser(blocks);
         let mut peers: BTreeMap<u32, (PeerTraits, BTreeSet<u32>)> = BTreeMap::new();

@@ -3,6 +3,7 @@
 use super::*;
 
 #[test]
+#[ignore = "a simulation"]
 fn two_nodes_that_drain_together_do_not_rely_on_each_other() {
     on_fleet::<3>(2, |sim, nodes| {
         put(sim, &model("m", 1), &nodes[..2]);
@@ -16,6 +17,7 @@ fn two_nodes_that_drain_together_do_not_rely_on_each_other() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn drain_restores_corrupt_and_missing_copies_on_the_remaining_node() {
     on_fleet::<2>(2, |sim, nodes| {
         let models = [model("m", 1), model("m", 2)];
@@ -34,6 +36,7 @@ fn drain_restores_corrupt_and_missing_copies_on_the_remaining_node() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn drain_is_blocked_until_another_node_has_space() {
     on_fleet::<2>(1, |sim, nodes| {
         put(sim, &model("m", 1), &nodes[..1]);
@@ -49,6 +52,7 @@ fn drain_is_blocked_until_another_node_has_space() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn stopped_node_cannot_be_removed_while_the_other_copy_is_corrupt() {
     on_fleet::<2>(1, |sim, nodes| {
         put(sim, &model("m", 1), nodes);
@@ -61,6 +65,7 @@ fn stopped_node_cannot_be_removed_while_the_other_copy_is_corrupt() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn drain_finds_the_only_node_that_can_free_space() {
     on_fleet::<70>(1, |sim, nodes| {
         for (i, id) in nodes.iter().enumerate() {
@@ -79,6 +84,7 @@ fn drain_finds_the_only_node_that_can_free_space() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn drained_node_id_is_in_service_again_when_it_rejoins_with_a_new_disk() {
     on_fleet::<2>(3, |sim, nodes| {
         update(sim, 1);
@@ -92,6 +98,7 @@ fn drained_node_id_is_in_service_again_when_it_rejoins_with_a_new_disk() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn a_new_leader_drains_to_the_emptiest_node_even_if_another_reconnects_first() {
     on_fleet::<3>(3, |sim, nodes| {
         put(sim, &model("m", 1), &nodes[..1]);
@@ -110,6 +117,7 @@ fn a_new_leader_drains_to_the_emptiest_node_even_if_another_reconnects_first() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn a_drain_waits_for_the_repair_of_an_only_copy() {
     on_fleet::<2>(1, |sim, nodes| {
         let only = model("m", 1);
@@ -127,6 +135,7 @@ fn a_drain_waits_for_the_repair_of_an_only_copy() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn drain_is_not_reported_as_blocked_while_the_other_nodes_corrupt_copy_is_repaired() {
     on_fleet::<2>(1, |sim, nodes| {
         let both = model("m", 1);

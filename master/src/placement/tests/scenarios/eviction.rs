@@ -3,6 +3,7 @@
 use super::*;
 
 #[test]
+#[ignore = "a simulation"]
 fn simultaneous_evictions_leave_exactly_one_copy() {
     on_fleet::<8>(1, |sim, nodes| {
         let (old, new) = (model("m", 1), model("m", 2));
@@ -19,6 +20,7 @@ fn simultaneous_evictions_leave_exactly_one_copy() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn eviction_does_not_rely_on_a_corrupt_copy() {
     on_fleet::<3>(1, |sim, nodes| {
         let old = model("m", 1);
@@ -30,6 +32,7 @@ fn eviction_does_not_rely_on_a_corrupt_copy() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn an_eviction_does_not_rely_on_a_draining_node() {
     on_fleet::<2>(1, |sim, nodes| {
         put(sim, &model("m", 1), nodes);
@@ -40,6 +43,7 @@ fn an_eviction_does_not_rely_on_a_draining_node() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn eviction_rereads_the_surviving_copy_only_if_few_are_left_and_it_was_not_just_reread() {
     on_fleet::<5>(1, |sim, nodes| {
         put(sim, &model("m", 0), nodes);
@@ -79,6 +83,7 @@ fn delay_eviction(sim: &mut Sim, nodes: &[NodeId; 2]) -> ModelRef {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn delayed_eviction_is_withdrawn_if_the_other_copy_is_gone_or_corrupt() {
     for is_gone in [true, false] {
         on_fleet::<2>(1, |sim, nodes| {
@@ -96,6 +101,7 @@ fn delayed_eviction_is_withdrawn_if_the_other_copy_is_gone_or_corrupt() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn node_cannot_be_removed_if_its_pending_eviction_became_the_last_copy() {
     on_fleet::<2>(1, |sim, nodes| {
         let old = delay_eviction(sim, nodes);

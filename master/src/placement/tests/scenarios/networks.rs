@@ -17,6 +17,7 @@ fn assert_all_link(sim: &mut Sim, nodes: &[NodeId], revision: &str) {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn each_network_downloads_once_despite_leader_changes_and_nodes_behind_nat() {
     on_fleet::<12>(3, |sim, nodes| {
         split(sim, nodes, 4);
@@ -37,6 +38,7 @@ fn each_network_downloads_once_despite_leader_changes_and_nodes_behind_nat() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn a_small_network_in_a_large_fleet_downloads_once_although_its_nodes_are_not_neighbors() {
     let (mut sim, nodes) = (
         Sim::new(0, None),
@@ -50,6 +52,7 @@ fn a_small_network_in_a_large_fleet_downloads_once_although_its_nodes_are_not_ne
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn brief_network_partition_causes_no_second_download_from_the_source() {
     on_fleet::<4>(3, |sim, nodes| {
         split(sim, nodes, 2);
@@ -63,6 +66,7 @@ fn brief_network_partition_causes_no_second_download_from_the_source() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn non_target_node_downloads_for_targets_that_lack_source_access_or_are_behind_nat() {
     for (access, is_behind_nat) in [
         (Access::None, false),
@@ -85,6 +89,7 @@ fn non_target_node_downloads_for_targets_that_lack_source_access_or_are_behind_n
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn a_network_whose_downloads_fail_stops_trying_and_says_why() {
     on_fleet::<2>(3, |sim, nodes| {
         split(sim, nodes, 1);
@@ -107,6 +112,7 @@ fn a_network_whose_downloads_fail_stops_trying_and_says_why() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn all_jobs_complete_if_a_network_may_read_only_the_last_jobs_source() {
     on_fleet::<2>(3, |sim, nodes| {
         split(sim, nodes, 1);
@@ -122,6 +128,7 @@ fn all_jobs_complete_if_a_network_may_read_only_the_last_jobs_source() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn the_only_copy_in_a_network_is_repaired_from_the_source() {
     on_fleet::<2>(3, |sim, nodes| {
         split(sim, nodes, 1);
@@ -138,6 +145,7 @@ fn the_only_copy_in_a_network_is_repaired_from_the_source() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn network_download_finishes_after_the_holders_in_the_other_network_are_lost() {
     on_fleet::<4>(3, |sim, nodes| {
         split(sim, nodes, 2);
@@ -154,6 +162,7 @@ fn network_download_finishes_after_the_holders_in_the_other_network_are_lost() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn copy_behind_nat_does_not_allow_evicting_or_draining_the_only_reachable_copy() {
     on_fleet::<2>(1, |sim, nodes| {
         let only = model("m", 1);
@@ -174,6 +183,7 @@ fn copy_behind_nat_does_not_allow_evicting_or_draining_the_only_reachable_copy()
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn deletion_is_refused_on_the_downloading_node_and_the_last_holder_while_targets_wait() {
     on_fleet::<3>(3, |sim, nodes| {
         let only = model("m", 1);

@@ -3,6 +3,7 @@
 use super::*;
 
 #[test]
+#[ignore = "a simulation"]
 fn old_pin_versions_are_evicted_and_then_forgotten() {
     on_fleet::<2>(3, |sim, nodes| {
         (1..=10).for_each(|revision| update(sim, revision));
@@ -19,6 +20,7 @@ fn old_pin_versions_are_evicted_and_then_forgotten() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn old_version_stays_protected_by_keep_last_copy_or_by_a_callers_job() {
     for by_job in [false, true] {
         on_fleet::<1>(3, |sim, nodes| {
@@ -36,6 +38,7 @@ fn old_version_stays_protected_by_keep_last_copy_or_by_a_callers_job() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn the_versions_of_a_deleted_pin_stay_protected() {
     on_fleet::<1>(1, |sim, nodes| {
         update(sim, 1);
@@ -48,6 +51,7 @@ fn the_versions_of_a_deleted_pin_stay_protected() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn update_waits_for_existing_nodes_but_not_for_newly_joined_ones() {
     on_fleet::<2>(3, |sim, nodes| {
         update(sim, 1);
@@ -76,6 +80,7 @@ fn update_waits_for_existing_nodes_but_not_for_newly_joined_ones() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn new_node_uses_the_previous_version_until_an_update_made_without_nodes_is_downloaded() {
     on_fleet::<1>(3, |sim, nodes| {
         update(sim, 1);
@@ -99,6 +104,7 @@ fn new_node_uses_the_previous_version_until_an_update_made_without_nodes_is_down
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn previous_version_stays_protected_after_an_update_to_it_is_abandoned() {
     on_fleet::<2>(3, |sim, nodes| {
         (1..=2).for_each(|revision| update(sim, revision));
@@ -120,6 +126,7 @@ fn previous_version_stays_protected_after_an_update_to_it_is_abandoned() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn updates_of_three_pins_all_finish_with_disk_space_for_only_one_extra_version() {
     for keep in [1, 2] {
         on_fleet::<3>(3 * keep + 1, |sim, _| {
@@ -147,6 +154,7 @@ fn updates_of_three_pins_all_finish_with_disk_space_for_only_one_extra_version()
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn two_pin_updates_finish_although_each_took_the_last_free_space_on_a_different_node() {
     for keep in [1, 2] {
         on_fleet::<2>(2 * keep + 1, |sim, nodes| {
@@ -175,6 +183,7 @@ fn two_pin_updates_finish_although_each_took_the_last_free_space_on_a_different_
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn slow_update_does_not_delay_another_pins_update_if_both_fit() {
     on_fleet::<1>(4, |sim, [node]| {
         sim.pin("slow", &model("slow", 0), on_pool("gpu"), false);
@@ -190,6 +199,7 @@ fn slow_update_does_not_delay_another_pins_update_if_both_fit() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn new_node_gets_the_current_version_while_the_update_waits_for_space() {
     on_fleet::<2>(9, |sim, nodes| {
         sim.pin("slow", &model("slow", 0), on_pool("gpu"), false);
@@ -206,6 +216,7 @@ fn new_node_gets_the_current_version_while_the_update_waits_for_space() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn failing_update_does_not_reserve_space_against_later_updates() {
     on_fleet::<2>(3, |sim, nodes| {
         sim.pin("broken", &model("broken", 0), on_pool("gpu"), false);
@@ -218,6 +229,7 @@ fn failing_update_does_not_reserve_space_against_later_updates() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn pin_keeping_one_version_retains_the_old_one_until_a_newer_one_is_staged() {
     on_fleet::<1>(3, |sim, [holder]| {
         let settings = PinSettings {
@@ -245,6 +257,7 @@ fn pin_keeping_one_version_retains_the_old_one_until_a_newer_one_is_staged() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn pin_with_count_prefers_a_node_that_can_evict_to_one_that_is_too_small() {
     on_fleet::<2>(1, |sim, nodes| {
         put(sim, &model("m", 1), nodes);
@@ -260,6 +273,7 @@ fn pin_with_count_prefers_a_node_that_can_evict_to_one_that_is_too_small() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn pin_with_a_replica_count_is_placed_on_nodes_that_reconnect_without_a_raft_log_entry() {
     on_fleet::<2>(3, |sim, nodes| {
         let sessions = std::mem::take(&mut sim.observed.sessions);
@@ -277,6 +291,7 @@ fn pin_with_a_replica_count_is_placed_on_nodes_that_reconnect_without_a_raft_log
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn a_node_falls_back_past_versions_whose_source_is_gone() {
     on_fleet::<1>(4, |sim, nodes| {
         let pin = |sim: &mut Sim, revision| {
@@ -305,6 +320,7 @@ fn a_node_falls_back_past_versions_whose_source_is_gone() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn large_update_starts_in_batches_and_a_stalled_batch_does_not_block_the_next() {
     let mut sim = Sim::new(0, None);
     for id in (0..100).map(|i| NodeId(format!("n{i}"))) {
@@ -321,6 +337,7 @@ fn large_update_starts_in_batches_and_a_stalled_batch_does_not_block_the_next() 
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn old_versions_are_released_by_clearing_keep_last_copy_not_by_deleting_the_pin() {
     on_fleet::<1>(3, |sim, _| {
         for revision in 1..=3 {
@@ -346,6 +363,7 @@ fn old_versions_are_released_by_clearing_keep_last_copy_not_by_deleting_the_pin(
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn main_resolves_to_the_pins_current_version_after_an_update_and_a_rollback() {
     on_fleet::<2>(3, |sim, nodes| {
         let main = |sim: &Sim| sim.main_on(&nodes[0], "chat").unwrap().0;
@@ -369,6 +387,7 @@ fn main_resolves_to_the_pins_current_version_after_an_update_and_a_rollback() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn old_nodes_keep_the_symlink_of_a_retargeted_pin_until_a_newly_selected_node_has_it() {
     on_fleet(4, |sim, nodes: &[_; 3]| {
         update(sim, 1);

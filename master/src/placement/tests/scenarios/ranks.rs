@@ -3,6 +3,7 @@
 use super::*;
 
 #[test]
+#[ignore = "a simulation"]
 fn new_node_with_space_for_one_model_stages_the_awaited_or_else_highest_priority_one() {
     for (awaited, winner) in [(None, "b"), (Some("c"), "c")] {
         on_fleet::<1>(4, |sim, _| {
@@ -29,6 +30,7 @@ fn new_node_with_space_for_one_model_stages_the_awaited_or_else_highest_priority
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn drain_chooses_the_nearest_receiver_that_reaches_the_holder() {
     on_fleet::<7>(2, |sim, nodes| {
         for (id, (network, zone)) in

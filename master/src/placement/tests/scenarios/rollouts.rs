@@ -31,6 +31,7 @@ fn label(sim: &mut Sim, node: &NodeId, key: &str, value: &str) {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn node_keeps_the_pins_symlink_until_its_replacement_node_has_the_symlink() {
     for how in ["drain", "relabel", "retarget"] {
         on_fleet::<2>(3, |sim, nodes @ [old, new]| {
@@ -63,6 +64,7 @@ fn node_keeps_the_pins_symlink_until_its_replacement_node_has_the_symlink() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn draining_node_keeps_the_pins_symlink_if_its_replacement_node_dies_or_fails() {
     on_fleet::<2>(3, |sim, nodes @ [old, new]| {
         counted(sim, "chat", 1, 1);
@@ -77,6 +79,7 @@ fn draining_node_keeps_the_pins_symlink_if_its_replacement_node_dies_or_fails() 
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn returning_node_is_chosen_again_and_the_transfer_to_its_replacement_stops() {
     on_fleet::<2>(3, |sim, nodes @ [old, new]| {
         counted(sim, "chat", 1, 1);
@@ -94,6 +97,7 @@ fn returning_node_is_chosen_again_and_the_transfer_to_its_replacement_stops() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn nodes_reconnecting_one_by_one_do_not_cause_pinned_models_to_move_between_them() {
     on_fleet::<3>(2, |sim, nodes| {
         ["a", "b", "c"].iter().for_each(|name| counted(sim, name, 1, 1));
@@ -109,6 +113,7 @@ fn nodes_reconnecting_one_by_one_do_not_cause_pinned_models_to_move_between_them
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn pin_with_count_avoids_read_only_nodes_and_spreads_over_racks() {
     on_fleet::<5>(3, |sim, nodes| {
         for (id, rack) in nodes.iter().zip(["a", "a", "a", "b", "b"]) {
@@ -127,6 +132,7 @@ fn pin_with_count_avoids_read_only_nodes_and_spreads_over_racks() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn rapid_updates_let_some_finish_and_end_at_the_newest() {
     on_fleet::<2>(4, |sim, [quick, slow]| {
         update(sim, 0);
@@ -142,6 +148,7 @@ fn rapid_updates_let_some_finish_and_end_at_the_newest() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn failing_update_is_skipped_for_the_queued_one() {
     on_fleet::<1>(4, |sim, [node]| {
         update(sim, 0);
@@ -160,6 +167,7 @@ fn failing_update_is_skipped_for_the_queued_one() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn pin_switches_version_at_min_ready_and_the_lagging_node_keeps_its_old_symlink() {
     on_fleet::<4>(3, |sim, nodes| {
         update(sim, 1);
@@ -175,6 +183,7 @@ fn pin_switches_version_at_min_ready_and_the_lagging_node_keeps_its_old_symlink(
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn restarting_the_node_where_an_update_fails_does_not_switch_the_pin() {
     on_fleet::<2>(3, |sim, [good, bad]| {
         update(sim, 1);
@@ -196,6 +205,7 @@ fn restarting_the_node_where_an_update_fails_does_not_switch_the_pin() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn held_pin_update_is_staged_but_not_activated_and_new_node_gets_current_version_first() {
     on_fleet::<1>(3, |sim, [node]| {
         update(sim, 1);
@@ -224,6 +234,7 @@ fn held_pin_update_is_staged_but_not_activated_and_new_node_gets_current_version
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn cordoned_node_keeps_its_old_symlink_and_receives_no_new_versions() {
     on_fleet::<2>(3, |sim, nodes @ [cordoned, other]| {
         update(sim, 1);
@@ -243,6 +254,7 @@ fn cordoned_node_keeps_its_old_symlink_and_receives_no_new_versions() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn nodes_using_a_pinned_version_receive_it_even_beyond_the_pins_replica_count() {
     on_fleet::<3>(3, |sim, nodes| {
         (1..=2).for_each(|revision| counted(sim, "chat", revision, 1));
@@ -260,6 +272,7 @@ fn nodes_using_a_pinned_version_receive_it_even_beyond_the_pins_replica_count() 
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn a_version_in_use_outlasts_keep_until_the_next_update_after_its_use() {
     on_fleet::<2>(5, |sim, nodes| {
         let set_use = |sim: &mut Sim, revision| {
@@ -288,6 +301,7 @@ fn a_version_in_use_outlasts_keep_until_the_next_update_after_its_use() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn source_with_wrong_content_is_retried_with_backoff_even_as_nodes_join() {
     on_fleet::<2>(3, |sim, _| {
         sim.broken.insert(model("chat", 1), "checksum_mismatch");
@@ -301,6 +315,7 @@ fn source_with_wrong_content_is_retried_with_backoff_even_as_nodes_join() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn old_node_keeps_symlink_and_copy_until_the_pins_new_node_has_joined_and_staged() {
     on_fleet::<1>(3, |sim, [old]| {
         let (new, only) = (NodeId("new".into()), model("chat", 1));
@@ -325,6 +340,7 @@ fn old_node_keeps_symlink_and_copy_until_the_pins_new_node_has_joined_and_staged
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn a_node_that_was_down_during_an_update_does_not_delay_it_on_its_return() {
     on_fleet::<2>(3, |sim, nodes @ [steady, crashed]| {
         update(sim, 1);
@@ -342,6 +358,7 @@ fn a_node_that_was_down_during_an_update_does_not_delay_it_on_its_return() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn node_restart_does_not_skip_a_pending_update_for_the_queued_one() {
     on_fleet::<1>(4, |sim, [node]| {
         update(sim, 0);
@@ -354,6 +371,7 @@ fn node_restart_does_not_skip_a_pending_update_for_the_queued_one() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn next_update_waits_for_a_node_that_missed_the_previous_one() {
     on_fleet::<2>(3, |sim, [quick, straggler]| {
         update(sim, 1);
@@ -367,6 +385,7 @@ fn next_update_waits_for_a_node_that_missed_the_previous_one() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn main_resolves_to_the_remaining_pins_version_after_a_canary_pin_is_deleted() {
     on_fleet::<1>(3, |sim, [node]| {
         update(sim, 1);

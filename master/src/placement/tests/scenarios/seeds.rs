@@ -3,6 +3,7 @@
 use super::*;
 
 #[test]
+#[ignore = "a simulation"]
 fn only_node_with_source_access_becomes_seed_even_outside_a_large_pool() {
     on_fleet::<50>(3, |sim, nodes| {
         nodes.iter().for_each(|id| sim.node(id).access = Access::Claimed);
@@ -23,6 +24,7 @@ fn only_node_with_source_access_becomes_seed_even_outside_a_large_pool() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn a_node_that_downloaded_once_is_among_the_seeds_of_the_next_version() {
     on_fleet::<2>(3, |sim, nodes| {
         nodes.iter().for_each(|id| sim.node(id).access = Access::Claimed);
@@ -44,6 +46,7 @@ fn a_node_that_downloaded_once_is_among_the_seeds_of_the_next_version() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn the_node_that_listed_the_source_is_tried_again_after_an_outage() {
     on_fleet::<40>(3, |sim, nodes| {
         nodes
@@ -58,6 +61,7 @@ fn the_node_that_listed_the_source_is_tried_again_after_an_outage() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn failed_download_is_retried_on_the_node_that_listed_the_source_before_other_nodes() {
     on_fleet::<40>(3, |sim, nodes| {
         update(sim, 1);
@@ -75,6 +79,7 @@ fn failed_download_is_retried_on_the_node_that_listed_the_source_before_other_no
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn a_damaged_last_copy_is_repaired_through_another_node() {
     on_fleet::<2>(1, |sim, nodes| {
         let only = model("m", 1);
@@ -88,6 +93,7 @@ fn a_damaged_last_copy_is_repaired_through_another_node() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn repair_finds_the_only_node_with_source_access_in_a_large_fleet() {
     on_fleet::<100>(1, |sim, nodes| {
         let only = model("m", 1);
@@ -103,6 +109,7 @@ fn repair_finds_the_only_node_with_source_access_in_a_large_fleet() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn queued_jobs_for_an_already_staged_model_all_complete_at_the_same_time() {
     let (mut sim, nodes) = (Sim::new(0, None), [NodeId("n0".into())]);
     sim.join(&nodes[0], "gpu", 1, Access::Real);
@@ -117,6 +124,7 @@ fn queued_jobs_for_an_already_staged_model_all_complete_at_the_same_time() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn pin_retries_with_the_same_seed_node_after_its_job_is_canceled_or_times_out() {
     for deadline_s in [None, Some(1)] {
         on_fleet::<1>(3, |sim, nodes| {

@@ -3,6 +3,7 @@
 use super::*;
 
 #[test]
+#[ignore = "a simulation"]
 fn copies_made_after_the_restored_backup_are_evictable_except_the_last_one() {
     on_fleet::<2>(1, |sim, nodes| {
         let backup = sim.state.encode_snapshot();
@@ -15,6 +16,7 @@ fn copies_made_after_the_restored_backup_are_evictable_except_the_last_one() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn drain_waits_to_replicate_copies_made_after_the_restored_backup() {
     on_fleet::<2>(1, |sim, nodes| {
         sim.set_draining(&nodes[0], true);
@@ -33,6 +35,7 @@ fn drain_waits_to_replicate_copies_made_after_the_restored_backup() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn restoring_a_backup_does_not_delete_a_model_that_was_deleted_and_staged_again() {
     on_fleet::<1>(1, |sim, nodes| {
         let only = model("m", 1);
@@ -52,6 +55,7 @@ fn restoring_a_backup_does_not_delete_a_model_that_was_deleted_and_staged_again(
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn copy_with_a_mismatched_manifest_is_reported_as_an_error_and_not_evicted() {
     on_fleet::<2>(1, |sim, nodes| {
         let (name, id) = (model("m", 1), &nodes[0]);
@@ -76,6 +80,7 @@ fn forget_node_and_its_versions(sim: &mut Sim, nodes: &[NodeId; 2]) {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn old_pin_versions_on_a_removed_node_are_evictable_when_it_rejoins() {
     on_fleet::<2>(3, |sim, nodes| {
         forget_node_and_its_versions(sim, nodes);
@@ -88,6 +93,7 @@ fn old_pin_versions_on_a_removed_node_are_evictable_when_it_rejoins() {
 }
 
 #[test]
+#[ignore = "a simulation"]
 fn version_on_a_rejoining_node_is_protected_if_a_job_requested_it_meanwhile() {
     on_fleet::<2>(3, |sim, nodes| {
         forget_node_and_its_versions(sim, nodes);

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Cargo compiles the workspace's crates through this script, and hashes its path into each artifact's name. So checkouts
-# that share a target directory never take each other's crates for up to date.
+# An optional compiler wrapper, which scripts/setup.sh turns on in .cargo/local.toml. Cargo hashes the wrapper's path into
+# each artifact's name, so checkouts that share a target directory never take each other's crates for up to date.
 command=("$@") directory='' suffix='' incremental_at=''
 
 # Recording incremental state makes a build half as long again, so that starts when a crate is compiled a second time,
