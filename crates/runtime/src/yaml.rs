@@ -210,8 +210,10 @@ impl Reader<'_> {
 fn core_tag<'a>(event: &'a Event, line: u64) -> Result<Option<&'a str>, String> {
     let name = |tag: &'a Tag| {
         tag.core_suffix().ok_or_else(|| {
-            let tag = cut(&tag.original());
-            format!("line {line}: the tag {tag} is not supported. Quote text that starts with !")
+            format!(
+                "line {line}: the tag {} is not supported. Quote text that starts with !",
+                cut(&tag.original())
+            )
         })
     };
     event.tag().map(name).transpose()
