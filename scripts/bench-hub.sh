@@ -36,7 +36,7 @@ rate() {
 declare -A urls=([mooncake]=http://$hub/bench/resolve/main/weights [nginx]=http://$web/weights)
 start_node
 for round in $(seq "$rounds"); do
-    ((round == 1)) || ctl models delete bench@1 --all --yes --wait-timeout 1m >/dev/null
+    ((round == 1)) || ctl models delete bench@1 --all --yes --max-wait 1m >/dev/null
     ctl distribute "$dir/model" --model-id bench --revision 1 --all --watch >/dev/null
     await "${urls[mooncake]}"
     rate "$mib" fetch "${urls[mooncake]}" >>"$dir/first"
@@ -47,7 +47,7 @@ for _ in $(seq "$rounds"); do
     await "${urls[mooncake]}"
     rate "$mib" fetch "${urls[mooncake]}" >>"$dir/restarted"
 done
-staged=$("$bin/mooncakectl" wait bench --root "$dir/root" --deadline 1m)
+staged=$("$bin/mooncakectl" wait bench --root "$dir/root" --max-wait 1m)
 cat >"$dir/nginx.conf" <<END
 daemon off; worker_processes auto; user $(id -un) $(id -gn); pid $dir/nginx.pid; events { }
 http {

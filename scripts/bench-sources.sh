@@ -48,7 +48,7 @@ measure() {
     "${@:2}" >/dev/null
     echo $((($(date +%s%N) - start) / 1000000)) >>"$1.ms"
     if [ "$2" = ctl ]; then
-        diff -r model "$("$bin/mooncakectl" wait bench --root "$memory/root" --deadline 1m)"
+        diff -r model "$("$bin/mooncakectl" wait bench --root "$memory/root" --max-wait 1m)"
         ctl models delete "bench@r$round" --all --yes
         while [ -n "$(find "$memory/root" -size +1M -print -quit 2>/dev/null)" ]; do sleep 0.1; done
     else

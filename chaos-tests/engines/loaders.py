@@ -66,7 +66,7 @@ class Sources(ExitStack):
 
 
 def wait(cluster: Cluster, node: str, name: str) -> Path:
-    return Path(cluster.ctl("wait", name, f"--root={cluster.directory / node}", "--deadline=30s").strip())
+    return Path(cluster.ctl("wait", name, f"--root={cluster.directory / node}", "--max-wait=30s").strip())
 
 
 def pin(cluster: Cluster, name: str, source: str) -> Path:

@@ -119,7 +119,7 @@ def trainer_command(site: Site, python: Path, script: str, *arguments: str) -> l
 
 def follow(site: Site, *flags: str) -> None:
     site.variables["SGLANG_ADMIN_API_KEY"] = KEY
-    common = ["--node=https://127.0.0.1:9301", "--min-healthy=0s"]
+    common = ["--node-url=https://127.0.0.1:9301", "--min-healthy=0s"]
     site.start("mooncakectl", "follow", "follow", "chat", f"--sglang={ENGINE}", *common, *flags, *site.options)
 
 

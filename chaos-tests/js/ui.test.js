@@ -656,7 +656,7 @@ test("a pin's details show what its engines have loaded", async (t) => {
   const cluster = await new Cluster().start(t, { masters: 1 });
   await cluster.addNode();
   await cluster.ctl("pin", "create", "chat", cluster.source("only", 1), "--all", "--step=73", "--watch");
-  const node = `--node=http://${cluster.nodes[0].http}`;
+  const node = `--node-url=http://${cluster.nodes[0].http}`;
   cluster.spawn(binary("mooncakectl"), ["follow", "chat", node, "--exec=true", "--min-healthy=0s"]);
   cluster.spawn(binary("mooncakectl"), ["follow", "chat", node, "--exec=false", `--name=${MARKUP}`]);
   const { page, faults, dialog } = await open(t, cluster, await cluster.leader(), "#pin=chat");

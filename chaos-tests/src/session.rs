@@ -58,10 +58,6 @@ impl NodeSession {
             version: "test".into(),
             capacity_bytes: 1 << 40,
             free_bytes: 1 << 40,
-            serves_requests: true,
-            obeys_scopes: true,
-            reports_progress: true,
-            dials_peers: true,
             ..Default::default()
         }
     }

@@ -332,7 +332,6 @@ impl Publisher {
             .collect();
         errors.extend(state.commits.update(&self.store, &self.trees, &mut catalog));
         catalog.versions.sort_by_key(|version| version.pins.is_empty());
-        catalog.order_for_older_readers();
         errors.extend(
             state
                 .hub_cache

@@ -58,7 +58,7 @@ use crate::{
     store::{LocalCopy, Store},
     task::{DRAIN_TIMEOUT, TaskFailure, TransferCounters},
     transport::{
-        FEATURE_BLOCKS_ONLY, FEATURE_MANY_LANES, Transport,
+        FEATURE_BLOCKS_ONLY, Transport,
         rdma::{self, Fabric},
         tcp::Tcp,
     },
@@ -231,7 +231,7 @@ impl Swarm {
     ) -> Self {
         let limits = resources.limits;
         let hello = Arc::new(HelloConfig {
-            features: hello.features | FEATURE_MANY_LANES,
+            features: hello.features,
             ..HelloConfig::clone(&hello)
         });
         let coding = Arc::new(Coding::new(

@@ -47,9 +47,6 @@ pub(crate) fn block_time(len: u32) -> Duration {
 /// Handshake feature bit: the dialling node wants no `Have` messages on this connection, because it gets them on
 /// another.
 pub(crate) const FEATURE_BLOCKS_ONLY: u64 = 1 << 8;
-/// Handshake feature bit: the accepting node takes as many lanes (blocks-only connections) as its own limits allow.
-/// Always set, because a 0.6.0 peer opens only a few without it.
-pub(crate) const FEATURE_MANY_LANES: u64 = 1 << 9;
 
 pub(crate) use mooncake_proto::transport::{RDMA, TCP};
 

@@ -111,7 +111,7 @@ pub(crate) async fn run(cli: &Globals, group: &Group<ClusterCommand>) -> Result<
             output::print(format(output), &answer, output::membership);
             Ok(())
         }
-        ClusterCommand::Snapshot(SnapshotCommand::Save(args)) | ClusterCommand::Backup(args) => {
+        ClusterCommand::Snapshot(SnapshotCommand::Save(args)) => {
             let api = api()?;
             let info = unless_interrupted(save(&api, &args.file, args.stale)).await?;
             // A master of 0.7.0 lacks this route. It has already counted the backup when it was downloaded.

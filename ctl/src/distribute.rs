@@ -15,7 +15,7 @@ use crate::{
     signature::{self, Detached},
     watch,
 };
-use mooncake_model_files::{Filter, METADATA_SKIPPED, Tree, Weights, derive_revision};
+use mooncake_model_files::{Filter, Tree, Weights, derive_revision};
 use mooncake_proto::{
     api::{JobPolicy, JobPreview, MODEL_SCHEME, ManifestJob, ManifestSpec, SourceJob, Warning},
     ids::{JobId, ModelRef, NodeId},
@@ -260,25 +260,16 @@ pub(crate) async fn hash_local(
         && api.fleet().await?.requires_signatures;
     let filter = args.filter(args.filter)?.with_signature(is_signed);
     let mut tree = manifest::list(args.what, filter.clone(), args.model)?;
-    let mut existing = None;
     if let Some(detached) = args.signature {
         detached.select(&filter, &mut tree)?;
     } else if is_signed {
         signature::drop_ignored(&filter, &mut tree);
-    } else if let Some(at) = tree.warnings.iter().position(|w| w.code == METADATA_SKIPPED) {
-        existing = existing_with_metadata(api, args, &tree).await?;
-        if existing.is_some() {
-            tree.warnings[at].detail =
-                "keeping .git and .cache/huggingface, because the cluster already has this \
-                version with them. Use --exclude to create a version without them"
-                    .into();
-        }
     }
     output::warn(&tree.warnings);
     if let Some(job) = job {
         suggest_file_url(api, job, args, &tree).await;
     }
-    let mut manifest = existing.map_or_else(|| manifest::hash_tree(&tree, args.model), Ok)?;
+    let mut manifest = manifest::hash_tree(&tree, args.model)?;
     if let Some(detached) = args.signature {
         detached.attach(&mut manifest)?;
         // The version without the signature has different files, so the signed one needs its own derived revision.
@@ -291,39 +282,6 @@ pub(crate) async fn hash_local(
         }
     }
     Ok((manifest, tree.warnings))
-}
-
-/// Returns the manifest that includes the metadata files, if the cluster already has that version. Earlier releases
-/// always included those files, and the same command must still name the version that it created then.
-async fn existing_with_metadata(
-    api: &Api,
-    args: &Input<'_>,
-    tree: &Tree,
-) -> Result<Option<ManifestSpec>, Failure> {
-    let filter = FilterArgs {
-        keep_metadata: true,
-        ..args.filter.clone()
-    };
-    let Ok(whole) = manifest::list(args.what, args.filter(&filter)?, args.model) else {
-        return Ok(None);
-    };
-    let shape = (
-        whole.files.len() as u64,
-        whole.files.iter().map(|f| f.size_bytes).sum(),
-    );
-    let id = args.model.model_id.as_ref().unwrap_or(&tree.name);
-    let versions = api.models(Some(id)).await?.models;
-    if whole.files.len() == tree.files.len()
-        || !versions.iter().any(|v| (v.files, v.total_size_bytes) == shape)
-    {
-        return Ok(None);
-    }
-    let spec = manifest::hash_tree(&whole, args.model)?;
-    let digest = manifest::check(&spec)?.to_string();
-    Ok(versions
-        .iter()
-        .any(|v| v.manifest_digest == digest)
-        .then_some(spec))
 }
 
 async fn create<T: serde::de::DeserializeOwned>(api: &Api, request: &ManifestJob) -> Result<T, Failure> {

@@ -28,7 +28,6 @@ pub(crate) enum Command {
     ///
     /// Exits with code 1 if a check fails. Warnings and checks that could not run are printed, but do not change the
     /// exit code. Run it on a host that can reach the nodes' data and HTTP ports.
-    #[command(alias = "status", alias = "health")]
     Doctor(OutputArgs),
 }
 

@@ -119,7 +119,7 @@ pub(crate) struct FollowArgs {
     #[arg(long, value_name = "DIR", env = "MOONCAKE_ROOT", value_parser = input::path())]
     root: Option<PathBuf>,
     /// The node's HTTP address, which is told what the engine has loaded [default: http://127.0.0.1:9300, or https:// if the masters have TLS]
-    #[arg(long = "node-url", alias = "node", value_name = "URL", value_parser = wait::parse_node)]
+    #[arg(long = "node-url", value_name = "URL", value_parser = wait::parse_node)]
     node: Option<Url>,
     /// The engine's name in `pin get` [default: this host's name and the server's address]
     #[arg(long)]

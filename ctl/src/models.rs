@@ -196,7 +196,7 @@ async fn delete(api: &Api, args: &DeleteArgs, format: Format) -> Result<(), Fail
         )));
     }
     let deleted = commit(api, request, plan).await?;
-    let pending = await_removal(api, std::slice::from_ref(&deleted), args.wait_timeout).await;
+    let pending = await_removal(api, std::slice::from_ref(&deleted)).await;
     output::print(format, &deleted, |deleted| {
         let mut confirmed = deleted.clone();
         confirmed.nodes.retain(|node| !pending.contains(node));
@@ -223,8 +223,8 @@ async fn commit(api: &Api, mut request: DeleteModel, plan: ModelDeleted) -> Resu
 }
 
 /// Like [`report_pending`], but counts every node as pending if the masters do not respond.
-async fn await_removal(api: &Api, deleted: &[ModelDeleted], timeout: Option<Duration>) -> Vec<NodeId> {
-    let timeout = api.max_wait.or(timeout).unwrap_or(REMOVAL_WAIT);
+async fn await_removal(api: &Api, deleted: &[ModelDeleted]) -> Vec<NodeId> {
+    let timeout = api.max_wait.unwrap_or(REMOVAL_WAIT);
     report_pending(api, deleted, timeout).await.unwrap_or_else(|e| {
         note(format!(
             "the deletion is committed, but its progress is unknown: {e}"

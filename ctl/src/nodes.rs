@@ -23,6 +23,9 @@ use mooncake_proto::{
 };
 use std::time::Duration;
 
+/// How long a drain or a removal waits without `--max-wait`.
+const DEFAULT_MAX_WAIT: std::time::Duration = std::time::Duration::from_hours(1);
+
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The most nodes for which a command has a request in flight.
 const CONCURRENT_NODES: usize = 16;
@@ -36,15 +39,11 @@ pub(crate) async fn run(api: &Api, command: Option<&NodesCommand>, format: Forma
             print_each(format, nodes, &details, |one| output::node_details(one) + "\n");
             Ok(())
         }
-        Some(NodesCommand::Drain {
-            nodes,
-            wait,
-            wait_timeout,
-        }) => {
+        Some(NodesCommand::Drain { nodes, watch }) => {
             drain::run(
                 api,
                 nodes,
-                wait.then(|| api.max_wait.unwrap_or(*wait_timeout)),
+                watch.then(|| api.max_wait.unwrap_or(DEFAULT_MAX_WAIT)),
                 format,
             )
             .await

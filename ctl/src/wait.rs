@@ -15,7 +15,7 @@ use mooncake_proto::{
     names::{Entry, NodeCatalog, Reading},
     text::escape,
 };
-use mooncake_runtime::{input, units};
+use mooncake_runtime::input;
 use std::{
     collections::HashSet,
     io::ErrorKind,
@@ -49,11 +49,8 @@ pub(crate) struct WaitArgs {
     #[arg(long, value_name = "DIR", env = "MOONCAKE_ROOT", value_parser = input::path())]
     root: Option<PathBuf>,
     /// The node's HTTP address; overrides --root [default without --root: http://127.0.0.1:9300, or https:// if the masters have TLS]
-    #[arg(long = "node-url", alias = "node", value_name = "URL", value_parser = parse_node)]
+    #[arg(long = "node-url", value_name = "URL", value_parser = parse_node)]
     node: Option<Url>,
-    /// The same as --max-wait
-    #[arg(long, value_name = "DURATION", value_parser = units::duration, hide = true)]
-    deadline: Option<Duration>,
 }
 
 pub(crate) fn parse_node(text: &str) -> Result<Url, String> {
@@ -104,11 +101,9 @@ pub(crate) async fn run(cli: &Globals, Command::Wait(args): &Command) -> Result<
         (Some(root), None) => Source::Root(std::path::absolute(root).map_err(Failure::usage)?),
         (_, node) => connect(cli, node.as_ref()).map(|(url, api)| Source::Node(url, api))?,
     };
-    let limit = cli.max_wait.or(args.deadline);
+    let limit = cli.max_wait;
     if limit.is_none() && cli.timeout != crate::options::REQUEST_TIMEOUT {
-        eprintln!(
-            "warning: --timeout limits each request. To limit the wait, use --max-wait (or --deadline)"
-        );
+        eprintln!("warning: --timeout limits each request. To limit the wait, use --max-wait");
     }
     let (text, reason) = (&args.name.model, reason::Reason::default());
     let is_pin = text.starts_with(PIN_SCHEME);

@@ -196,11 +196,6 @@ def test_upgrade_from_the_previous_release(sandbox: Sandbox) -> None:
     chart.ctl("token", "create", "before", "--role=operate")
     upgrade = (*UPGRADE, f"--set=image.tag={VERSION}")
 
-    # Helm would create the policy only after the StatefulSet has restarted a master.
-    with without_first_master(chart), others_keep_serving(chart):
-        assert_refused(*upgrade)
-    await_masters(chart)
-
     old = chart.cluster.ready("master")
     run(*upgrade)
     await_rollout(chart, old)

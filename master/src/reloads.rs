@@ -208,7 +208,6 @@ fn observe<T>(
         current: &pin.current.content.model,
         engines,
         foreign,
-        forgets_starts: !state.has_candidates(),
         is_complete: !unreported.iter().any(is_awaited),
         node: &|node| match state.node(node) {
             None => NodeState::Removed,
@@ -226,7 +225,6 @@ fn change(state: &State, name: &str, current: &ModelRef, mut next: Reloads) -> O
     if sabotage::is_broken("close_turns_on_switch") {
         next.slots.retain(|slot| !slot.is_inherited);
     }
-    next.candidate.take_if(|_| !state.has_candidates());
     if next == *old {
         return None;
     }

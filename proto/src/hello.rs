@@ -17,11 +17,11 @@ mod grpc;
 pub use credentials::{Secret, check_listen};
 pub use grpc::{HelloStream, channel, channel_over, channel_with, grpc_server, incoming};
 
-use crate::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, pb::hello as pb};
+use crate::{PROTOCOL_VERSION, pb::hello as pb};
 use hmac::{Hmac, KeyInit, Mac};
 use mooncake_tls::{Certificate, Identity, Stream, Tls, certificate_error, is_own_key_revoked};
 use prost::Message;
-use std::{io, sync::Arc, time::Duration};
+use std::{io, ops::RangeInclusive, sync::Arc, time::Duration};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -54,7 +54,7 @@ pub struct HelloConfig {
     pub node_id: String,
     /// The random id on this process's disk.
     pub instance_id: String,
-    /// The program and its release, such as `mooncake_client 0.6.0`.
+    /// The program and its release, such as `mooncake_client 0.7.0`.
     pub software: String,
     /// Bit set of optional features; unknown bits are ignored.
     pub features: u64,
@@ -134,8 +134,6 @@ pub struct PeerInfo {
     pub software: String,
     /// What the connection is for.
     pub purpose: Purpose,
-    /// The protocol version chosen.
-    pub version: u32,
     /// Features both ends have.
     pub features: u64,
     /// The peer's verified certificate, or `None` if the connection is plaintext.
@@ -268,7 +266,7 @@ where
 {
     let hello = pb::ClientHello {
         magic: MAGIC.into(),
-        version_min: PROTOCOL_VERSION_MIN,
+        version_min: PROTOCOL_VERSION,
         version_max: PROTOCOL_VERSION,
         features: config.features,
         cluster_id: config.cluster_id.clone(),
@@ -282,11 +280,7 @@ where
     if let Some(r) = reply.refusal {
         return Err(refused(&r.code, r.message));
     }
-    if !(PROTOCOL_VERSION_MIN..=PROTOCOL_VERSION).contains(&reply.version) {
-        let message = format!("the other end chose protocol version {}", reply.version);
-        return Err(refused("version_mismatch", message));
-    }
-    check_release(reply.version, reply.identity.as_ref())?;
+    check_version(reply.version..=reply.version, reply.identity.as_ref())?;
     if reply.cluster_id != config.cluster_id {
         return Err(wrong_cluster(&reply.cluster_id, &config.cluster_id));
     }
@@ -299,7 +293,8 @@ where
             verify(secret, b"server", &transcript, &theirs.proof)
                 .map(|()| prove(secret, b"client", &transcript))
         };
-        own = respond(secret).or_else(|_| respond(&credentials::toggle_bom(secret)))?;
+        // Release 0.7.0 keeps a byte order mark of its secret file as part of the key.
+        own = respond(secret).or_else(|_| respond(&[credentials::BYTE_ORDER_MARK, secret].concat()))?;
     }
     write(stream, &own).await?;
     let (verdict, _): (pb::Verdict, _) = read(stream).await?;
@@ -307,13 +302,7 @@ where
         return Err(refused(&r.code, r.message));
     }
     let features = reply.features & config.features;
-    Ok(peer(
-        reply.identity,
-        purpose,
-        reply.version,
-        features,
-        certificate,
-    ))
+    Ok(peer(reply.identity, purpose, features, certificate))
 }
 
 async fn accept_inner<S>(
@@ -326,7 +315,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let (hello, received): (pb::ClientHello, _) = read(stream).await?;
-    let (purpose, version) = match judge(&hello, config, allowed, certificate) {
+    let purpose = match judge(&hello, config, allowed, certificate) {
         Ok(accepted) => accepted,
         Err(e) => {
             let refusal = pb::ServerHello {
@@ -338,7 +327,7 @@ where
         }
     };
     let reply = pb::ServerHello {
-        version,
+        version: PROTOCOL_VERSION,
         features: config.features,
         cluster_id: config.cluster_id.clone(),
         identity: Some(identity(config)),
@@ -363,7 +352,6 @@ where
     Ok(peer(
         hello.identity,
         purpose,
-        version,
         hello.features & config.features,
         certificate,
     ))
@@ -385,24 +373,14 @@ fn judge(
     config: &HelloConfig,
     allowed: &[Purpose],
     certificate: Option<&Certificate>,
-) -> Result<(Purpose, u32), HelloError> {
+) -> Result<Purpose, HelloError> {
     if hello.magic != MAGIC {
         return Err(refused(
             "not_mooncake",
             "this port speaks Mooncake's own protocol",
         ));
     }
-    let version = hello.version_max.min(PROTOCOL_VERSION);
-    if version < hello.version_min.max(PROTOCOL_VERSION_MIN) {
-        return Err(refused(
-            "version_mismatch",
-            format!(
-                "one end speaks protocol versions {}-{}, the other {PROTOCOL_VERSION_MIN}-{PROTOCOL_VERSION}: upgrade the older one",
-                hello.version_min, hello.version_max
-            ),
-        ));
-    }
-    check_release(version, hello.identity.as_ref())?;
+    check_version(hello.version_min..=hello.version_max, hello.identity.as_ref())?;
     if hello.cluster_id != config.cluster_id {
         return Err(wrong_cluster(&hello.cluster_id, &config.cluster_id));
     }
@@ -437,21 +415,20 @@ fn judge(
                 config.cluster_id
             ),
         )),
-        _ => Ok((purpose, version)),
+        _ => Ok(purpose),
     }
 }
 
-/// Refuses a program that is older than 0.6.0. This checks the release name, because those programs offer the same
-/// protocol version as 0.6.0.
-fn check_release(version: u32, identity: Option<&pb::Identity>) -> Result<(), HelloError> {
-    let software = identity.map_or("", |identity| &identity.software);
-    if version > PROTOCOL_VERSION_MIN || software.ends_with(" 0.6.0") {
+/// Refuses a program that does not speak this protocol version.
+fn check_version(offered: RangeInclusive<u32>, identity: Option<&pb::Identity>) -> Result<(), HelloError> {
+    if offered.contains(&PROTOCOL_VERSION) {
         return Ok(());
     }
     let message = format!(
-        "one end is '{}', and the other works only with 0.6.0 and later. Upgrade the whole cluster to 0.6.0 first, or stop \
-         all masters and nodes, upgrade them and start them again",
-        cut(software)
+        "one end is '{}' with protocol version {}, and the other needs version {PROTOCOL_VERSION}. Upgrade the whole \
+         cluster one release at a time, or stop all masters and nodes, upgrade them and start them again",
+        cut(identity.map_or("", |identity| &identity.software)),
+        offered.end()
     );
     Err(refused("version_mismatch", message))
 }
@@ -484,7 +461,6 @@ fn identity(config: &HelloConfig) -> pb::Identity {
 fn peer(
     identity: Option<pb::Identity>,
     purpose: Purpose,
-    version: u32,
     features: u64,
     certificate: Option<&Certificate>,
 ) -> PeerInfo {
@@ -494,7 +470,6 @@ fn peer(
         instance_id: i.instance_id,
         software: i.software,
         purpose,
-        version,
         features,
         certificate: certificate.cloned().map(Arc::new),
     }

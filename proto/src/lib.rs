@@ -38,10 +38,8 @@ pub mod source;
 pub mod text;
 pub mod time;
 
-/// The protocol version that this build speaks; it also speaks [`PROTOCOL_VERSION_MIN`].
+/// The version of the protocols between masters and nodes, since release 0.7.0.
 pub const PROTOCOL_VERSION: u32 = 2;
-/// The protocol version of 0.6.0. Earlier releases offer the same version, so [`hello`] refuses them by release name.
-pub const PROTOCOL_VERSION_MIN: u32 = 1;
 /// The cluster id used where none is configured (Mooncake's own default).
 pub const DEFAULT_CLUSTER_ID: &str = "mooncake_cluster";
 /// The maximum number of concurrent downloads per node. A node queues further ones, and the masters assign no more. One

@@ -238,7 +238,7 @@ pub fn keep_forgotten<'a>(
 pub struct NodeCatalog {
     /// The store root as the node sees it.
     pub root: String,
-    /// The published versions: `main` and pinned versions first, and then the most recently arrived.
+    /// The published versions: pinned versions first, and then the most recently arrived.
     pub versions: Vec<Entry>,
     /// The repositories' names, as the leader last sent them.
     #[serde(default)]
@@ -250,7 +250,7 @@ pub struct NodeCatalog {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unlinked_pins: BTreeMap<String, ModelRef>,
     /// A number that changes whenever the catalog does. Pass it as `since` to wait for a change. It is absent in the
-    /// catalog file, and in the responses of older nodes.
+    /// catalog file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
 }
@@ -379,42 +379,6 @@ impl NodeCatalog {
             repository,
             versions: versions.map(|entry| (entry, target(&entry.model))).collect(),
             prefers_weights: false,
-        }
-    }
-
-    /// Adapts `versions` for programs of earlier releases, which read only that field and take the first match. It
-    /// moves each `main` to the front, and adds each pulled version's names to its `pulled_as`. This does not change
-    /// what this type resolves.
-    pub fn order_for_older_readers(&mut self) {
-        let mut counts = BTreeMap::<_, usize>::new();
-        for entry in &self.versions {
-            *counts.entry(&entry.model.model_id).or_default() += if entry.is_pulled() { 2 } else { 1 };
-        }
-        let mut named = BTreeMap::<_, Vec<_>>::new();
-        for (id, _) in counts.into_iter().filter(|(_, count)| *count > 1) {
-            let names = self.names(id).loadable();
-            for name in names.refs() {
-                let is_meant = |commit: &Commit<'_>| {
-                    !commit.is_fallback || (name == MAIN && !commit.versions[0].is_pulled())
-                };
-                if let Some(commit) = names.resolve(name).filter(is_meant) {
-                    named
-                        .entry(commit.versions[0].model.clone())
-                        .or_default()
-                        .push(name.to_owned());
-                }
-            }
-        }
-        let is_main = |entry: &Entry| {
-            named
-                .get(&entry.model)
-                .is_some_and(|names| names.iter().any(|name| name == MAIN))
-        };
-        self.versions.sort_by_key(|entry| !is_main(entry));
-        for entry in self.versions.iter_mut().filter(|entry| entry.is_pulled()) {
-            let mut names = named.remove(&entry.model).unwrap_or_default();
-            names.retain(|name| !entry.pulled_as.contains(name));
-            entry.version.pulled_as.extend(names);
         }
     }
 

@@ -38,7 +38,7 @@ async fn drain_keeps_a_pins_symlink_until_a_replacement_node_in_the_same_pool_ha
         }
     };
     let drain = async {
-        fleet.ok("nodes drain n0:1 --wait").await?;
+        fleet.ok("nodes drain n0:1 --watch").await?;
         anyhow::ensure!(
             fleet.link(1).exists(),
             "the drain ended before the replacement had a link"
@@ -51,7 +51,7 @@ async fn drain_keeps_a_pins_symlink_until_a_replacement_node_in_the_same_pool_ha
     )?;
     assert!(!fleet.has(2, &v1));
     fleet
-        .fails("nodes drain n1:1 --wait", 0, "no other node can take over")
+        .fails("nodes drain n1:1 --watch", 0, "no other node can take over")
         .await?;
     eventually("the old link is gone", async || {
         Ok((!fleet.link(0).exists()).then_some(()))
@@ -67,12 +67,12 @@ async fn a_node_leaves_without_waiting_for_another_nodes_transfer() -> Result<()
         .ok(&format!("pin create chat {v1} --all --seed=n0:1"))
         .await?;
     fleet.wait_links(&[0, 1], &v1).await?;
-    fleet.ok("nodes drain n1:1 --wait").await?;
+    fleet.ok("nodes drain n1:1 --watch").await?;
     fleet.stop(1).await?;
     fleet.ok("nodes remove n1:1").await?;
     assert!(!fleet.has(2, &v1));
     // Draining the slow node itself ends its transfer.
-    fleet.ok("nodes drain n2:1 --wait").await?;
+    fleet.ok("nodes drain n2:1 --watch").await?;
     assert!(!fleet.has(2, &v1));
     Ok(())
 }

@@ -173,7 +173,7 @@ async fn status_commands_name_the_unreachable_peer_that_stalls_a_pin() -> Result
     let fleet = Fleet::start(&[&format!("--advertise-address={closed}"), NO_ACCESS]).await?;
     let version = fleet.stage("m@r1", &[0]).await?;
     fleet.ok(&format!("pin create p {version} --all")).await?;
-    let wait = format!("wait p --deadline=0 --root={}", fleet.cluster.roots[1].display());
+    let wait = format!("wait p --max-wait=0 --root={}", fleet.cluster.roots[1].display());
     for (command, marker) in [
         ("pin get p", "waits"),
         ("pin list", "staging"),
@@ -201,7 +201,7 @@ async fn stalled_source_is_reported_by_wait_on_a_peer_and_by_pin_get_after_the_d
         ))
         .await?;
     let wait = format!(
-        "wait p --deadline=800ms --node={}",
+        "wait p --max-wait=800ms --node-url={}",
         fleet.cluster.client_endpoints[1]
     );
     for (command, marker) in [(&*wait, "seed n0:1"), ("pin get p", "the deadline of")] {

@@ -41,7 +41,7 @@ async fn a_drain_repairs_the_lost_and_rotten_copies_that_it_relies_on() -> Resul
     fleet.rot(1, &rotten).await?;
     fs::remove_dir_all(fleet.copy(1, &lost))?;
 
-    fleet.ok("nodes drain n0:1 --wait").await?;
+    fleet.ok("nodes drain n0:1 --watch").await?;
     assert!(fleet.has(1, &lost) && fleet.has(1, &rotten));
     fleet.destroy(0).await?;
     fleet.ok("nodes remove n0:1").await?;
@@ -54,8 +54,8 @@ async fn draining_both_nodes_that_have_a_model_replicates_it_to_a_third_node() -
     let model = fleet.stage("m@r1", &[0, 1]).await?;
     model.remove_source()?;
     tokio::try_join!(
-        fleet.ok("nodes drain n0:1 --wait"),
-        fleet.ok("nodes drain n1:1 --wait")
+        fleet.ok("nodes drain n0:1 --watch"),
+        fleet.ok("nodes drain n1:1 --watch")
     )?;
     fleet.wait_copy(2, &model).await
 }
@@ -66,7 +66,7 @@ async fn a_drain_waits_for_a_node_with_space() -> Result<()> {
     let model = fleet.stage("m@r1", &[0]).await?;
     fleet.stage("other@r1", &[1]).await?;
     fleet
-        .fails("nodes drain n0:1 --wait", 1, "not enough space")
+        .fails("nodes drain n0:1 --watch", 1, "not enough space")
         .await?;
     fleet.join(2, "").await?;
     fleet.wait_copy(2, &model).await
@@ -82,7 +82,7 @@ async fn removal_is_refused_if_the_other_copy_has_rotted() -> Result<()> {
     fleet.fails("nodes remove n0:1", 2, "only copy").await?;
 
     fleet.join(0, "").await?;
-    fleet.ok("nodes drain n0:1 --wait").await?;
+    fleet.ok("nodes drain n0:1 --watch").await?;
     assert!(fleet.has(1, &model));
     Ok(())
 }
@@ -92,7 +92,7 @@ async fn a_drain_replaces_its_own_rotten_copy_from_the_source() -> Result<()> {
     let mut fleet = Fleet::start(&["", ""]).await?;
     let model = fleet.stage("m@r1", &[0]).await?;
     fleet.rot(0, &model).await?;
-    fleet.ok("nodes drain n0:1 --wait").await?;
+    fleet.ok("nodes drain n0:1 --watch").await?;
     assert!(fleet.has(1, &model));
     Ok(())
 }
@@ -105,7 +105,7 @@ async fn drain_replicates_a_pins_current_and_previous_versions_but_not_older_one
     let v3 = fleet.pin("update", "m@v3", &[0]).await?;
     fs::remove_dir_all(&fleet.sources)?;
     fleet.join(1, "").await?;
-    fleet.ok("nodes drain n0:1 --wait").await?;
+    fleet.ok("nodes drain n0:1 --watch").await?;
     assert_eq!([&v1, &v2, &v3].map(|v| fleet.has(1, v)), [false, true, true]);
     fleet.destroy(0).await?;
     fleet.ok("nodes remove n0:1").await?;
@@ -135,7 +135,7 @@ async fn a_drain_goes_to_an_idle_node_instead_of_waiting_for_a_queued_job() -> R
             .ok(&format!("distribute {source} --seed=n1:1 --to=n1:1"))
             .await?;
     }
-    fleet.ok("nodes drain n0:1 --wait").await?;
+    fleet.ok("nodes drain n0:1 --watch").await?;
     assert!(fleet.has(2, &model) && !fleet.has(1, &model));
     Ok(())
 }

@@ -32,7 +32,7 @@ async fn copies_on_draining_and_dead_nodes_permit_no_eviction() -> Result<()> {
     let mut fleet = Fleet::start(&[EVICTS, "", ""]).await?;
     let model = fleet.stage("m@r1", &[0, 1, 2]).await?;
     fleet.stop(1).await?;
-    fleet.ok("nodes drain n2:1 --wait").await?;
+    fleet.ok("nodes drain n2:1 --watch").await?;
     fleet.assert_full(0).await?;
     assert!(fleet.has(0, &model));
     assert_eq!(fleet.explain("m@r1", 0).await?.1, ["last_copy"]);

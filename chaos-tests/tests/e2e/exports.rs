@@ -24,7 +24,7 @@ fn model(fleet: &Fleet, name: &str) -> Result<PathBuf> {
 }
 
 /// Saves the export, and returns the command that applies it and the warnings.
-async fn export(fleet: &Fleet) -> Result<(String, String)> {
+pub(crate) async fn export(fleet: &Fleet) -> Result<(String, String)> {
     let (code, text, warnings) = fleet.ctl("pin export").await?;
     assert_eq!(code, 0, "{warnings}");
     let file = fleet.cluster.dir().join("pins.yaml");
@@ -180,8 +180,8 @@ async fn source_that_differs_from_its_lock_is_refused_until_the_lock_is_removed(
 }
 
 #[tokio::test]
-async fn pin_export_warns_of_pushed_and_old_format_pins_and_fails_while_an_update_is_held() -> Result<()> {
-    let fleet = Fleet::launch(1, "--max-cluster-version=21", &["--allow-source=push://"]).await?;
+async fn pin_export_warns_of_pushed_pins_and_fails_while_an_update_is_held() -> Result<()> {
+    let fleet = Fleet::start(&["--allow-source=push://"]).await?;
     let [a, b] = [model(&fleet, "a")?, model(&fleet, "b")?].map(|path| path.display().to_string());
     for command in [
         format!("pin create hashed {a} --exclude=*.txt --step=7"),
@@ -192,10 +192,8 @@ async fn pin_export_warns_of_pushed_and_old_format_pins_and_fails_while_an_updat
         fleet.ok(&format!("{command} --all --watch")).await?;
     }
     let (apply, warnings) = export(&fleet).await?;
-    assert_eq!(warnings.matches("warning: pin ").count(), 4, "{warnings}");
+    assert!(warnings.contains("warning: pin pushed"), "{warnings}");
     assert!(fleet.ok("pin export --json").await?.contains("pin://pushed"));
-    let empty = Fleet::start(&[""]).await?;
-    empty.fails(&apply, 2, "the lock v1 is only a name").await?;
     fs::remove_dir_all(a)?;
     assert_eq!(fleet.ok(&apply).await?.matches(" unchanged\n").count(), 4);
 

@@ -47,7 +47,7 @@ impl Fleet {
     }
 
     fn follow_by_default(&self, name: &str, flags: &[&str]) -> Result<Process> {
-        let node = format!("--node={}", self.cluster.client_endpoints[0]);
+        let node = format!("--node-url={}", self.cluster.client_endpoints[0]);
         self.background(name, &[&["follow", "chat", &node], flags].concat())
     }
 

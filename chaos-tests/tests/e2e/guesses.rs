@@ -9,7 +9,6 @@ const COMMIT: &str = "82748cf0123456789abcdef0123456789abcdef0";
 #[tokio::test]
 async fn commonly_guessed_cli_commands_work_or_suggest_the_correct_command() -> Result<()> {
     let fleet = Fleet::start(&["", ""]).await?;
-    assert!(fleet.ctl("status").await?.1.contains("quorum"));
     fleet.fails("cluster", 0, "leader").await?;
     for command in [
         "cluster -o json",
@@ -18,7 +17,7 @@ async fn commonly_guessed_cli_commands_work_or_suggest_the_correct_command() -> 
     ] {
         assert!(fleet.ok(command).await?.starts_with('{'), "{command}");
     }
-    for command in ["cluster backup", "nodes drain", "models verify", "pin rollback"] {
+    for command in ["cluster status", "nodes drain", "models verify", "pin rollback"] {
         let word = command.split(' ').next_back().unwrap_or_default();
         fleet
             .fails(word, 2, &format!("try 'mooncakectl {command}'"))
@@ -32,10 +31,6 @@ async fn commonly_guessed_cli_commands_work_or_suggest_the_correct_command() -> 
         hint.contains("'delete'") && !hint.contains("models delete"),
         "{hint}"
     );
-    let file = fleet.sources.join("backup").display().to_string();
-    fleet.fails("cluster backup", 2, "<FILE>").await?;
-    fleet.ok(&format!("cluster backup {file}")).await?;
-    fleet.ok(&format!("cluster snapshot status {file}")).await?;
 
     fleet.ok("nodes drain n0:1").await?;
     fleet

@@ -36,19 +36,16 @@ async fn nodes_and_masters_start_below_a_directory_that_they_may_not_list() -> R
 }
 
 #[tokio::test]
-async fn labels_survive_a_wiped_disk_since_cluster_version_22() -> Result<()> {
-    for (flags, labels) in [
-        ("", json!({"pool": "gpu", "rack": "new"})),
-        ("--max-cluster-version=21", json!({"rack": "new"})),
-    ] {
-        let mut fleet = Fleet::launch(1, flags, &[""]).await?;
-        fleet
-            .ok("nodes label n0:1 pool=gpu rack=old mooncake.distribution/cordoned=true")
-            .await?;
-        fleet.destroy(0).await?;
-        fleet.join(0, "--label=rack=new").await?;
-        fleet.until("nodes/n0:1", "/labels", labels).await?;
-    }
+async fn labels_survive_a_wiped_disk() -> Result<()> {
+    let mut fleet = Fleet::start(&[""]).await?;
+    fleet
+        .ok("nodes label n0:1 pool=gpu rack=old mooncake.distribution/cordoned=true")
+        .await?;
+    fleet.destroy(0).await?;
+    fleet.join(0, "--label=rack=new").await?;
+    fleet
+        .until("nodes/n0:1", "/labels", json!({"pool": "gpu", "rack": "new"}))
+        .await?;
     Ok(())
 }
 

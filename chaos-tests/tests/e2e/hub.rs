@@ -188,7 +188,7 @@ async fn transformers_loads_from_the_endpoint_and_the_cache() -> Result<()> {
     .await?;
     let path = ctl(
         &cluster,
-        &format!("wait org/mini --deadline 0 --root {}", moved.display()),
+        &format!("wait org/mini --max-wait 0 --root {}", moved.display()),
     )
     .await?;
     assert!(
@@ -300,7 +300,7 @@ async fn symlinks_and_hub_main_ref_track_the_pinned_version_and_are_removed_on_d
     };
 
     let wait = format!("wait chat --root {}", root.display());
-    let args = Vec::from_iter(wait.split(' ').chain(["--deadline=0"]).map(String::from));
+    let args = Vec::from_iter(wait.split(' ').chain(["--max-wait=0"]).map(String::from));
     let (code, out, err) = run_to_end("mooncakectl", &args).await?;
     assert!(code == 1 && out.is_empty() && err.contains("not staged"), "{err}");
     let create = format!("pin create chat {} --all", source(0));
@@ -313,7 +313,7 @@ async fn symlinks_and_hub_main_ref_track_the_pinned_version_and_are_removed_on_d
     models[1].assert_equal(
         &ctl(
             &cluster,
-            &format!("wait m@r2 --node {}", cluster.client_endpoints[0]),
+            &format!("wait m@r2 --node-url {}", cluster.client_endpoints[0]),
         )
         .await?,
     )?;
@@ -415,7 +415,7 @@ async fn tokens_protect_both_node_ports_even_without_masters() -> Result<()> {
         dir.path(),
     )
     .await?;
-    model.assert_equal(&ctl(&cluster, &format!("wait m --node {node} --token-file {file}")).await?)?;
+    model.assert_equal(&ctl(&cluster, &format!("wait m --node-url {node} --token-file {file}")).await?)?;
 
     fs::write(&policy, "damaged")?;
     restart(&mut cluster, 0).await?;

@@ -384,7 +384,7 @@ async fn wait_command_stops_returning_a_rolled_back_version_even_if_the_disk_is_
     disk.fill(0)?;
     fleet.ok("pin rollback chat").await?;
     fleet.wait_links(&[0], &old).await?;
-    let wait = format!("wait chat --root={} --deadline=1s", disk.path().display());
+    let wait = format!("wait chat --root={} --max-wait=1s", disk.path().display());
     eventually("the newer version is not given out", async || {
         let (code, path, _) = fleet.ctl(&wait).await?;
         Ok((code != 0 || old.is_in(Path::new(path.trim()))).then_some(()))

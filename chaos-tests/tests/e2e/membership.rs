@@ -94,7 +94,7 @@ async fn node_that_rejoins_with_an_empty_disk_loses_its_drain_flag_and_recorded_
     let mut fleet = Fleet::start(&["", ""]).await?;
     let pinned = fleet.pin("create --all", "m@v1", &[0, 1]).await?;
     fleet.stage("other@r1", &[0, 1]).await?;
-    fleet.ok("nodes drain n1:1 --wait").await?;
+    fleet.ok("nodes drain n1:1 --watch").await?;
     // A node that returns with the same disk stays drained.
     fleet.stop(1).await?;
     fleet.join(1, "").await?;

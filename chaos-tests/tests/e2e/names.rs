@@ -165,7 +165,7 @@ async fn branch_or_tag_moves_to_a_new_commit_only_when_a_request_names_it() -> R
     hubs.expect(0, "main", &old).await?;
     assert_eq!(hubs.get(0, "Org/m/resolve/v9/config.json").await?.status(), 404);
 
-    fleet.ok("nodes drain n0:1 --wait").await?;
+    fleet.ok("nodes drain n0:1 --watch").await?;
     hubs.expect(1, &old[..7], &old).await?;
     for (revision, commit) in [("main", &main), ("v9", &tag)] {
         hubs.download(1, revision, "model.safetensors", commit).await?;
@@ -200,7 +200,7 @@ async fn failed_job_does_not_move_main_and_a_node_resolves_main_without_masters(
     hubs.fleet.fails(&broken, 1, "absent").await?;
     assert!(hubs.fleet.ok("models refs m").await?.contains(" r1"));
     let wait = format!(
-        "wait m --deadline=0 --root={}",
+        "wait m --max-wait=0 --root={}",
         hubs.fleet.cluster.roots[0].display()
     );
     let policy = hubs.fleet.cluster.roots[0].join(".mooncake/private/policy");
@@ -399,7 +399,7 @@ async fn commands_accept_a_version_name_in_every_form_that_the_cli_prints() -> R
     ] {
         for command in [
             ["models", "get", &name].as_slice(),
-            &["wait", &name, "--deadline=0", "--root", &root],
+            &["wait", &name, "--max-wait=0", "--root", &root],
             &["jobs", "list", "--model-id", &name],
             &["models", "refs", &name],
             &["pin", "rollback", "chat", "--to-revision", &name],

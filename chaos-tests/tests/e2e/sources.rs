@@ -218,7 +218,7 @@ async fn fails(cluster: &mut Cluster, body: &Value, why: &str) -> Result<()> {
 /// Waits until the node has the pin or model, and compares its files with `expected`.
 async fn assert_pinned(cluster: &Cluster, node: usize, name: &str, expected: &Path) -> Result<()> {
     let root = format!("--root={}", cluster.roots[node].display());
-    let (_, path, errors) = cluster.ctl(&[], &["wait", name, &root, "--deadline=2m"]).await?;
+    let (_, path, errors) = cluster.ctl(&[], &["wait", name, &root, "--max-wait=2m"]).await?;
     Model::existing(expected, "expected")
         .assert_equal(path.trim())
         .context(errors)

@@ -258,7 +258,7 @@ async fn old_and_restored_masters_both_report_the_split_if_one_node_has_both_add
 
 #[tokio::test]
 async fn old_masters_without_nodes_report_being_superseded_until_one_is_force_recovered() -> Result<()> {
-    for flags in ["", "--max-cluster-version=21"] {
+    for flags in ["", "--max-cluster-version=22"] {
         let mut fleet = Fleet::launch(3, flags, &[""]).await?;
         recover_first_master(&mut fleet).await?;
         wait_sessions(&fleet, 0, 1).await?;

@@ -53,7 +53,7 @@ async fn a_drain_preserves_a_copy_made_after_a_backup() -> Result<()> {
     let mut fleet = Fleet::start(&[""]).await?;
     let later = forget_by_restore(&mut fleet, &[0]).await?;
     fleet.join(1, "").await?;
-    fleet.ok("nodes drain n0:1 --wait").await?;
+    fleet.ok("nodes drain n0:1 --watch").await?;
     assert!(fleet.has(1, &later));
     Ok(())
 }

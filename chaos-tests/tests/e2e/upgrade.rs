@@ -223,6 +223,15 @@ async fn check_good_version(fleet: &mut Fleet) -> Result<()> {
 
 async fn check_recorded_mismatch(fleet: &mut Fleet) -> Result<()> {
     check_good_version(fleet).await?;
+    // Cluster version 21 did not store a pin's whole request, so the export warns and still applies.
+    let (apply, warnings) = crate::exports::export(fleet).await?;
+    assert!(warnings.contains("warning: pin trained"), "{warnings}");
+    assert!(
+        fleet
+            .ok(&apply.replace(" --watch", ""))
+            .await?
+            .contains("trained unchanged")
+    );
     let shown = fleet.ok("models get contradicted@r1").await?;
     assert!(shown.contains("the checksum of 'w.dat'"), "{shown}");
     let mut request: serde_json::Value =
@@ -341,15 +350,15 @@ async fn a_backup_of_d58acf2_restores_with_all_its_state() -> Result<()> {
 }
 
 #[tokio::test]
-async fn max_cluster_version_below_21_prevents_startup_only_if_the_data_is_also_below_21() -> Result<()> {
-    let hold = ["--max-cluster-version=18".to_owned()];
-    let mut fleet = unpack("a31f5c9").await?;
+async fn too_low_max_cluster_version_prevents_startup_only_if_the_data_is_as_old() -> Result<()> {
+    let hold = ["--max-cluster-version=21".to_owned()];
+    let mut fleet = unpack("2a01fce").await?;
     let before = log::read(&fleet.cluster.data_dirs[0], DEFAULT_CLUSTER_ID, 1).await?;
     let master = &mut fleet.cluster.masters[0];
     master.start_with(&hold)?;
     assert_eq!(master.wait_exit(JOB).await?.code(), Some(3));
     assert!(
-        master.log().contains("is at cluster version 18"),
+        master.log().contains("is at cluster version 21"),
         "{}",
         master.log()
     );

@@ -299,7 +299,7 @@ impl Loopback {
         }
         let name = format!("loopback@{chunk_bytes}");
         bed.cluster
-            .operate(&["models", "delete", &name, "--all", "--yes", "--wait-timeout=10m"])
+            .operate(&["models", "delete", &name, "--all", "--yes", "--max-wait=10m"])
             .await?;
         Ok(Sample {
             took_s: took.as_secs_f64(),

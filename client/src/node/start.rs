@@ -333,12 +333,7 @@ impl Startup {
             upload_limit: flags.upload_limit.map_or(0, |limit| limit.0),
             never_evicts: !flags.evict,
             enforces_revocations: config.tls().is_some_and(|tls| tls.is_required()),
-            // A 0.6.0 master treats a node without these flags as an older release.
-            serves_requests: true,
-            obeys_scopes: true,
             verifies_new_formats: true,
-            reports_progress: true,
-            dials_peers: true,
             ..Default::default()
         };
         let session_config = SessionConfig {

@@ -6,7 +6,6 @@
 //! only the recent file, until that reaches a fixed fraction of the main file. So the cost of an assignment hardly
 //! depends on the number of versions.
 //!
-//! Release 0.6.0 reads only the main file. After a downgrade it still knows the epoch, but not the newest entries.
 
 use super::{
     durable::{self, ANY_POINTS, Kind},

@@ -130,7 +130,6 @@ impl NodeSession for Service {
             Answer::Welcome => MasterBody::Welcome(pb::Welcome {
                 node_count: 0,
                 sends_revocations: false,
-                serves_reclaim: true,
                 term: 1,
                 recovery_epoch: 0,
                 incarnation: 1,

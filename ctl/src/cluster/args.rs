@@ -9,7 +9,6 @@ use std::{path::PathBuf, time::Duration};
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
     /// Show the masters' roles, replication lag and quorum (the default)
-    #[command(alias = "health")]
     Status {
         /// Exit with code 1 if there is no quorum, or a master is sick
         #[arg(long)]
@@ -108,9 +107,6 @@ The command is safe to retry.")]
     /// Backups of the masters' state (jobs, models, nodes; no model bytes)
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
-    // Another spelling of `snapshot save`.
-    #[command(hide = true)]
-    Backup(SaveArgs),
     Drill(Box<DrillArgs>),
 }
 

@@ -127,7 +127,7 @@ impl<'a> Jobs<'a> {
                 ProblemCode::NoMatchingNodes => {
                     format!("no node in service accepts pushes. Put one in service that has push:// in its allow_source, or {NAME_A_SOURCE}")
                 }
-                _ => format!("the masters refused the upload: {}. If they run 0.6.0, {NAME_A_SOURCE}", problem.detail),
+                _ => format!("the masters refused the upload: {}. Correct that, or {NAME_A_SOURCE}", problem.detail),
             },
             error => error.to_string(),
         })

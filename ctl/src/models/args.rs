@@ -105,9 +105,6 @@ pub(crate) struct DeleteArgs {
     /// Show what would be deleted, and change nothing
     #[arg(long)]
     pub dry_run: bool,
-    /// How long to wait for connected nodes to remove their files
-    #[arg(long, value_name = "DURATION", value_parser = duration, hide = true)]
-    pub wait_timeout: Option<Duration>,
 }
 
 #[derive(Debug, Args)]

@@ -36,7 +36,7 @@ pub(super) async fn run(api: &Api, args: &PruneArgs, format: Format) -> Result<(
     }
     report.dry_run = args.dry_run;
     if !report.dry_run && !report.deleted.is_empty() {
-        await_removal(api, &report.deleted, None).await;
+        await_removal(api, &report.deleted).await;
     }
     output::print(format, &report, describe);
     match report.unknown_nodes.is_empty() {

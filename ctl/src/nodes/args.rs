@@ -3,7 +3,7 @@
 use super::Selection;
 use clap::{Args, Subcommand};
 use mooncake_proto::api::NodeEntry;
-use mooncake_runtime::units::{duration, positive_duration};
+use mooncake_runtime::units::duration;
 use std::time::Duration;
 
 #[derive(Debug, Subcommand)]
@@ -27,11 +27,8 @@ Examples:
         #[command(flatten)]
         nodes: Selection,
         /// Wait until the nodes can be stopped safely
-        #[arg(long = "watch", short, alias = "wait")]
-        wait: bool,
-        /// Time limit for --wait
-        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = positive_duration, requires = "wait", hide = true)]
-        wait_timeout: Duration,
+        #[arg(long, short)]
+        watch: bool,
     },
     /// Return drained nodes to service
     Undrain(Selection),
@@ -55,7 +52,4 @@ pub(crate) struct RemoveArgs {
     /// First revoke each node's TLS keys, so that it cannot return. The node may still be running. Needs an admin token
     #[arg(long)]
     pub(crate) revoke: bool,
-    /// How long to wait for other nodes to check their copies
-    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration, hide = true)]
-    pub(crate) wait_timeout: Duration,
 }

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 /// Removes the selected nodes. One that cannot be removed does not hold up the others.
 pub(super) async fn run(api: &Api, args: &RemoveArgs, format: Format) -> Result<(), Failure> {
     let (now, known) = (Timestamp::now(), api.nodes().await?.nodes);
-    let deadline = Instant::now() + api.max_wait.unwrap_or(args.wait_timeout);
+    let deadline = Instant::now() + api.max_wait.unwrap_or(super::DEFAULT_MAX_WAIT);
     let nodes = match args.down_for {
         None => args.nodes.resolve(api).await?,
         Some(time) => {

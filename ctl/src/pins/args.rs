@@ -75,7 +75,6 @@ pub(crate) enum PinCommand {
     /// List pins (the default)
     List,
     /// Show a pin's versions, jobs and failures, and what its nodes are waiting for
-    #[command(alias = "status")]
     Get {
         /// Pin name
         #[arg(value_parser = pin_name)]

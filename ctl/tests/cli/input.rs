@@ -10,7 +10,7 @@ fn last_manifest(fake: &Fake) -> mooncake_proto::manifest::Manifest {
 }
 
 #[tokio::test]
-async fn git_directory_is_skipped_by_default_unless_the_stored_version_includes_it() {
+async fn git_directory_is_skipped_unless_keep_metadata_is_given() {
     let dir = directory();
     fs::create_dir(at(&dir, "m/.git")).unwrap();
     fs::write(at(&dir, "m/.git/HEAD"), "1").unwrap();
@@ -22,22 +22,6 @@ async fn git_directory_is_skipped_by_default_unless_the_stored_version_includes_
         exits(&run(&fake, &format!("{command} --keep-metadata")).await, 0, &[]);
         let with = last_manifest(&fake);
         assert_eq!((without.files.len(), with.files.len()), (3, 4));
-
-        let sealed = ModelView {
-            files: 4,
-            total_size_bytes: with.total_size_bytes,
-            manifest_digest: with.digest().to_string(),
-            ..model_view(with.model.clone())
-        };
-        let fake = Fake::start(move |r| match r.path.as_str() {
-            "/api/v1/models" => model_page(r, vec![sealed.clone()]),
-            _ => friendly(r),
-        })
-        .await;
-        exits(&run(&fake, &command).await, 0, &["keeping .git"]);
-        assert_eq!(last_manifest(&fake), with);
-        exits(&run(&fake, &format!("{command} --exclude .git/")).await, 0, &[]);
-        assert_eq!(last_manifest(&fake), without);
     }
 }
 

@@ -132,14 +132,14 @@ async fn drain_waits_until_it_is_done_or_cannot_proceed() {
         n => draining(&[&format!("j{n}")], &[model()]),
     })
     .await;
-    prints(&run(&fake, "nodes drain n:1 --wait").await, "can be stopped");
+    prints(&run(&fake, "nodes drain n:1 --watch").await, "can be stopped");
     exits(
-        &run(&fake, "nodes drain n:1 --wait").await,
+        &run(&fake, "nodes drain n:1 --watch").await,
         1,
         &["cannot replicate"],
     );
     exits(
-        &run(&fake, "nodes drain n:1 --wait --wait-timeout 1ms").await,
+        &run(&fake, "nodes drain n:1 --watch --max-wait 1ms").await,
         1,
         &["still draining"],
     );
@@ -169,7 +169,7 @@ async fn drain_waits_for_checks_and_reports_what_blocks_it() {
     })
     .await;
     exits(
-        &run(&fake, "nodes drain n:1 --wait").await,
+        &run(&fake, "nodes drain n:1 --watch").await,
         1,
         &["no space on n:2"],
     );

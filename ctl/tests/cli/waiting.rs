@@ -73,7 +73,7 @@ async fn wait_timeout_shows_the_reason_from_the_local_node_or_else_from_the_mast
     std::fs::create_dir(root.path().join(".mooncake")).unwrap();
     write(".mooncake/catalog.json", json!({"root": "/", "versions": []}));
     let transfer = json!({"model_ref": model(), "pins": ["chat"], "reason": "disk", "detail": "slow disk"});
-    let wait = |name| format!("wait {name} --root {} --deadline", root.path().display());
+    let wait = |name| format!("wait {name} --root {} --max-wait", root.path().display());
     exits(&run(&fake, &(wait("org/m") + " 3s")).await, 1, &[QUEUED]);
     write(".mooncake/transfers.json", json!({"transfers": [transfer]}));
     for (name, says) in [

@@ -99,7 +99,7 @@ pub(super) struct Flags {
     )]
     pub(super) http_address: ListenAddress,
     /// Port of --http-address; 0 picks a free port and logs it [default: 9003]
-    #[arg(long, alias = "metrics-port", help_heading = "Addresses")]
+    #[arg(long, help_heading = "Addresses")]
     pub(super) http_port: Option<u16>,
     /// RPC address that others connect to [default: the listen address]
     #[arg(long, value_name = "HOST:PORT", value_parser = dialled, help_heading = "Addresses")]

@@ -35,7 +35,7 @@ fn flags_accept_underscores_and_mooncakes_flag_names() {
     let config = load(&[
         "--rpc_port",
         "7",
-        "--metrics_port=8",
+        "--http_port=8",
         "--cluster_id",
         "a_b",
         "--rpc_address",
@@ -150,7 +150,7 @@ fn toml_and_yaml_config_files_are_loaded_and_flags_override_them() {
     let yaml = directory.path().join("m.yml");
     std::fs::write(
         &yaml,
-        "node_id: 1\nmetrics_port: 72\ninitial_cluster:\n  1: a:1/a:2\n  2: b:1/b:2\n",
+        "node_id: 1\nhttp_port: 72\ninitial_cluster:\n  1: a:1/a:2\n  2: b:1/b:2\n",
     )
     .unwrap();
     let config = load(&["--config", yaml.to_str().unwrap()]).unwrap();

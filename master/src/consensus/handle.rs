@@ -151,7 +151,7 @@ pub enum NotReady {
         /// Milliseconds since the last contact.
         silent_ms: u64,
     },
-    /// The state is still as a release before 0.6.0 left it, or the cluster is being formed.
+    /// The state is still as an older release left it, or the cluster is being formed.
     #[error(
         "the cluster is at version {version}, but this release needs at least {MIN_CLUSTER_VERSION}. If this \
          persists, restart the masters without --max-cluster-version"

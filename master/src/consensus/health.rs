@@ -272,15 +272,7 @@ impl Health {
     pub(crate) fn tolerance(&self, me: NodeId, mut healthy: Vec<NodeId>, quorum: usize) -> u32 {
         let state = self.0.lock();
         healthy.retain(|id| match *id == me {
-            // A follower of an older release, whose link response is empty, may never probe this leader's HTTP address.
-            true => {
-                state.is_http_reached
-                    || state
-                        .new_links
-                        .values()
-                        .flatten()
-                        .any(|link| link.disk_id.is_empty())
-            }
+            true => state.is_http_reached,
             false => state.responds(*id) && !state.peers[id].awaits_http,
         });
         links::tolerance(&healthy, quorum, &state.down_links(me))

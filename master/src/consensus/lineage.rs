@@ -61,8 +61,8 @@ impl Lineage {
         Vec::from_iter(BTreeSet::from_iter(members.chain(self.identity())))
     }
 
-    /// Adopts another member's identity if this master has none. While `--max-cluster-version` keeps the identity out
-    /// of the state, this is how a master that was added after a restore learns it.
+    /// Adopts another member's identity if this master has none. A master that was added after a restore learns it
+    /// this way before the log reaches it.
     pub(super) fn record_member(&self, member: &LinkResponse) {
         let mut known = self.0.lock();
         if known.identity.is_empty() {

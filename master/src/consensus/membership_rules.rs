@@ -239,16 +239,15 @@ pub(super) fn judge_promotion(id: NodeId, members: &[Member], me: NodeId) -> Res
 
 /// Checks one master's reported connectivity to another.
 pub(super) fn judge_reach(from: NodeId, to: &Member, found: &[pb::Reach]) -> Result<(), ChangeError> {
-    // An older release does not report connectivity.
-    let Some(found) = found.iter().find(|found| found.address == to.rpc_address) else {
-        return Ok(());
-    };
     let (id, address) = (to.id, &to.rpc_address);
-    if found.unknown {
+    let Some(found) = found
+        .iter()
+        .find(|found| found.address == *address && !found.unknown)
+    else {
         return Err(ChangeError::Behind(format!(
             "master {from} has not learnt of master {id} yet"
         )));
-    }
+    };
     if found.disk_id == to.disk_id {
         return Ok(());
     }
@@ -510,7 +509,7 @@ mod tests {
             }]
         };
         assert_eq!(judge_reach(2, &to, &found("d4", "", false)), Ok(()));
-        assert_eq!(judge_reach(2, &to, &[]), Ok(()), "an older program");
+        std::assert_matches!(judge_reach(2, &to, &[]), Err(ChangeError::Behind(_)));
         let why = judge_reach(2, &to, &found("", "no route to host", false)).unwrap_err();
         assert!(
             matches!(&why, ChangeError::Unreachable(why) if why.contains("master 2 cannot reach master 4 at h4:1: no route")),

@@ -529,7 +529,6 @@ mod tests {
             instance_id: disk.into(),
             software: String::new(),
             purpose: Purpose::Raft,
-            version: 1,
             features: 0,
             certificate: None,
         }

@@ -38,7 +38,7 @@ pub(crate) fn hold_of<T>(response: &Response<T>) -> Option<u32> {
 }
 
 /// The highest cluster version that a master allows, given the newest that it supports and its `--max-cluster-version`
-/// (`hold`). Only release 0.6.0, which supports nothing later than [`MIN_CLUSTER_VERSION`], can keep a cluster below
+/// (`hold`). Only the last release, which supports nothing later than [`MIN_CLUSTER_VERSION`], can keep a cluster below
 /// that version.
 pub(crate) fn limit(supported: u32, hold: Option<u32>) -> u32 {
     let floor = if supported > MIN_CLUSTER_VERSION {
@@ -80,29 +80,29 @@ mod tests {
 
     #[test]
     fn cluster_version_rises_to_the_highest_that_all_masters_support() {
-        assert_eq!(next_step(1, 22, &[]), Step::Raise(22));
-        assert_eq!(next_step(1, 22, &[(2, Some(23)), (3, Some(22))]), Step::Raise(22));
+        assert_eq!(next_step(1, 23, &[]), Step::Raise(23));
+        assert_eq!(next_step(1, 23, &[(2, Some(24)), (3, Some(23))]), Step::Raise(23));
         assert_eq!(
-            next_step(18, 22, &[(2, Some(21)), (3, Some(22))]),
-            Step::Raise(21)
+            next_step(18, 23, &[(2, Some(22)), (3, Some(23))]),
+            Step::Raise(22)
         );
-        assert_eq!(next_step(21, 22, &[(2, Some(21)), (3, Some(22))]), Step::Stay);
+        assert_eq!(next_step(22, 23, &[(2, Some(22)), (3, Some(23))]), Step::Stay);
     }
 
     #[test]
     fn unresponsive_master_limits_the_cluster_version_to_the_oldest_supported_one() {
-        assert_eq!(next_step(4, 22, &[(2, None), (3, Some(22))]), Step::Raise(21));
-        assert_eq!(next_step(21, 22, &[(2, None), (3, Some(22))]), Step::Stay);
+        assert_eq!(next_step(4, 23, &[(2, None), (3, Some(23))]), Step::Raise(22));
+        assert_eq!(next_step(22, 23, &[(2, None), (3, Some(23))]), Step::Stay);
     }
 
     #[test]
     fn leader_yields_to_a_master_capped_at_an_unsupported_version_unless_already_past_it() {
-        let others = [(2, Some(22)), (3, Some(limit(21, Some(18))))];
-        assert_eq!(next_step(18, 22, &others), Step::YieldTo(3));
-        assert_eq!(next_step(21, 22, &others), Step::Stay);
+        let others = [(2, Some(23)), (3, Some(limit(22, Some(18))))];
+        assert_eq!(next_step(18, 23, &others), Step::YieldTo(3));
+        assert_eq!(next_step(22, 23, &others), Step::Stay);
         assert_eq!(
-            next_step(18, 22, &[(2, Some(limit(22, Some(18))))]),
-            Step::Raise(21)
+            next_step(18, 23, &[(2, Some(limit(23, Some(18))))]),
+            Step::Raise(22)
         );
     }
 }

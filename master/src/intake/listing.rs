@@ -117,7 +117,6 @@ pub(super) async fn list(
     let listed = timeout(limit, async {
         let permit = slots.clone().acquire_owned().await.expect("never closed");
         let mut request = request.clone();
-        request.wants_times = true;
         (request.wants_signature, request.allows_new_formats) =
             (seeding.wants_signature(ctx), allows_new_formats(ctx));
         let (json, seeds) = ask_until_settled(ctx, &request, seeding).await?;

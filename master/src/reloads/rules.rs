@@ -44,9 +44,6 @@ pub(super) struct Observed<'a> {
     pub foreign: Engines<'a>,
     /// Whether every node in service has had time to report its engines.
     pub is_complete: bool,
-    /// Whether a switch of the pin clears [`ReloadSlot::is_started`], as it does before cluster version 22. Any turn
-    /// that was granted before the switch may then have begun.
-    pub forgets_starts: bool,
     pub node: &'a dyn Fn(&NodeId) -> NodeState,
     pub now: Instant,
 }
@@ -165,7 +162,6 @@ impl<'a> Observed<'a> {
     fn close_turns(&self, next: &mut Reloads) {
         for mut slot in take(&mut next.slots) {
             let (id, node) = (holder(&slot), (self.node)(&slot.node));
-            slot.is_started |= slot.is_inherited && self.forgets_starts;
             let is_open = match self.engines.get(&id) {
                 _ if node == NodeState::Removed => false,
                 None => {

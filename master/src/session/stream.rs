@@ -316,7 +316,6 @@ impl Opening {
             incarnation,
             master_id: cluster.me.node_id.to_string(),
             heartbeat_interval_ms: self.ctx.options.heartbeat_interval.as_millis() as u32,
-            serves_reclaim: true,
             sends_revocations: true,
             node_count: self.ctx.consensus.state().node_count() as u32,
             master_addresses: cluster.members.into_iter().map(|m| m.rpc_address).collect(),

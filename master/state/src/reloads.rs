@@ -143,11 +143,6 @@ impl State {
             .collect()
     }
 
-    /// Whether a pin can have a [candidate](Reloads::candidate).
-    pub fn has_candidates(&self) -> bool {
-        self.has_safe_defaults()
-    }
-
     /// How many previous versions the pin's settings keep. A current version that was never downloaded may never arrive,
     /// so nodes then need one to fall back to.
     pub(crate) fn kept_previous(&self, pin: &Pin) -> usize {

@@ -6,8 +6,8 @@ use crate::{
     log::{Entry, Mutation},
 };
 
-/// The cluster version of release 0.6.0. A leader raises an earlier version to this before it does anything else.
-pub const MIN_CLUSTER_VERSION: u32 = 21;
+/// The cluster version of the last release. A leader raises an earlier version to this before it does anything else.
+pub const MIN_CLUSTER_VERSION: u32 = 22;
 /// The cluster version from which an unchecked digest is never called verified, a pin can leave any number of nodes,
 /// labels outlive a disk, a pin stores each version's whole request and a candidate, and a stopped rollout outlasts its limit.
 pub(crate) const SAFE_DEFAULTS_CLUSTER_VERSION: u32 = 22;

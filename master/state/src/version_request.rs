@@ -57,11 +57,6 @@ stored_request! {
 }
 
 impl State {
-    /// Whether the cluster version lets a pin's change carry its whole request.
-    pub fn stores_requests(&self) -> bool {
-        self.has_safe_defaults()
-    }
-
     /// The latest request for one of a pin's versions, if it was stored.
     pub fn version_request(&self, pin: &str, model: &ModelRef) -> Option<VersionRequest> {
         let stored = self.version_record(pin, model)?.request.as_deref()?;

@@ -451,13 +451,8 @@ async fn job_reports_waiting_for_a_transfer_slot() -> Result<()> {
 async fn job_creation_and_retry_pick_the_only_node_with_source_credentials_in_a_large_fleet() -> Result<()> {
     let cluster = TestCluster::start(1).await?;
     cluster.leader().await?;
-    let start = async |id: &str, manner| {
-        let register = pb::Register {
-            serves_requests: true,
-            ..register(id, id)
-        };
-        FakeNode::start_as(&cluster.masters[0].rpc, register, manner).await
-    };
+    let start =
+        async |id: &str, manner| FakeNode::start_as(&cluster.masters[0].rpc, register(id, id), manner).await;
     let mut nodes = Vec::new();
     for number in 0..70 {
         nodes.push(start(&format!("node-{number:02}:1"), Manner::Fails).await?);

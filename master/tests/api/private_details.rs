@@ -22,8 +22,7 @@ async fn check(manner: Manner) -> Result<()> {
             a.body["cluster_version"] == SUPPORTED_CLUSTER_VERSION
         })
         .await?;
-    let (master, mut registration) = (&cluster.masters[0], register(NODE, "store"));
-    (registration.serves_requests, registration.obeys_scopes) = (true, true);
+    let (master, registration) = (&cluster.masters[0], register(NODE, "store"));
     let _node = FakeNode::start_as(&master.rpc, registration, manner).await?;
     let mut job = example("j", "own");
     (job["seed_node_id"], job["target_nodes"], job["replica_policy"]) =

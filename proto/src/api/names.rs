@@ -74,9 +74,6 @@ pub struct ListSource {
     /// cluster.
     #[serde(default)]
     pub allows_new_formats: bool,
-    /// Whether to record modification times. Masters always set this, because a 0.6.0 node otherwise records none.
-    #[serde(default)]
-    pub wants_times: bool,
     /// The scope of the caller's token. Links and redirects must stay within it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scope: Option<crate::scope::Scope>,
@@ -104,7 +101,7 @@ pub struct SourceListing {
     pub name: Option<String>,
     /// The commit of a hub source.
     pub tree: Option<CommitTree>,
-    /// The id of a hub's commit, or the digest of a registry's manifest. A node of 0.6.0 gives none.
+    /// The id of a hub's commit, or the digest of a registry's manifest.
     #[serde(default)]
     pub commit: Option<String>,
     /// A file has no digest, ETag or time, so nothing shows whether it has changed since another listing.
@@ -114,7 +111,7 @@ pub struct SourceListing {
     /// also depends on the node's endpoint. The master then mixes in the modification times.
     #[serde(default)]
     pub base_revisions: Option<[String; 2]>,
-    /// Whether the files reproduce the seal of [`ListSource::compare_with`]. A 0.6.0 node omits this.
+    /// Whether the files reproduce the seal of [`ListSource::compare_with`].
     #[serde(default)]
     pub has_sealed_bytes: Option<bool>,
     /// Set by the master if a file has no digest: a short digest of the location and of all that the source said about the files.

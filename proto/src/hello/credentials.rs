@@ -5,6 +5,7 @@ use std::{fmt, net::SocketAddr, path::Path, sync::Arc};
 
 /// Shortest secret that is accepted, in bytes.
 const MIN_SECRET_BYTES: usize = 16;
+pub(super) const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// The shared secret for plaintext connections, the certificate for TLS connections, or both. Never printed.
 #[derive(Clone)]
@@ -27,7 +28,7 @@ impl Secret {
         })
     }
 
-    /// Creates a shared secret from its bytes. Fails if it is too short.
+    /// Creates a shared secret from its bytes, without the byte order mark that some editors add. Fails if it is too short.
     pub fn new(bytes: &[u8]) -> Result<Self, String> {
         if bytes.len() < MIN_SECRET_BYTES {
             return Err(format!(
@@ -36,7 +37,7 @@ impl Secret {
             ));
         }
         Ok(Self {
-            key: Some(bytes.into()),
+            key: Some(bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes).into()),
             tls: None,
         })
     }
@@ -53,16 +54,6 @@ impl Secret {
     pub fn tls(&self) -> Option<&Tls> {
         self.tls.as_ref()
     }
-}
-
-/// The same secret with a UTF-8 byte order mark added or removed.
-///
-/// Earlier releases use the mark as part of the key, so stripping it would split a cluster during a rolling upgrade.
-/// Instead, the connecting end uses whichever form matches the accepting end's proof.
-pub(super) fn toggle_bom(key: &[u8]) -> Vec<u8> {
-    const BOM: &[u8] = "\u{feff}".as_bytes();
-    key.strip_prefix(BOM)
-        .map_or_else(|| [BOM, key].concat(), Into::into)
 }
 
 impl fmt::Debug for Secret {

@@ -54,10 +54,7 @@ async fn handshake_within_one_cluster_succeeds_with_and_without_a_secret() {
         )
         .await;
         let (c, s) = (c.unwrap(), s.unwrap());
-        assert_eq!(
-            (c.version, c.features, s.features),
-            (PROTOCOL_VERSION, 0b10, 0b10)
-        );
+        assert_eq!((c.features, s.features), (0b10, 0b10));
         assert_eq!(
             (s.node_id.as_str(), s.instance_id.as_str()),
             ("127.0.0.1:1", "disk")
@@ -94,7 +91,7 @@ async fn acceptor_refuses_a_peer_that_does_not_know_the_secret() {
     let cheat = async {
         let hello = pb::ClientHello {
             magic: MAGIC.into(),
-            version_min: PROTOCOL_VERSION_MIN,
+            version_min: PROTOCOL_VERSION,
             version_max: PROTOCOL_VERSION,
             cluster_id: "a".into(),
             purpose: pb::Purpose::Session as i32,
@@ -152,9 +149,12 @@ async fn foreign_protocol_and_newer_version_are_refused_with_their_codes() {
 }
 
 #[tokio::test]
-async fn releases_before_0_6_0_are_refused_in_both_directions() {
+async fn releases_before_0_7_0_are_refused_in_both_directions() {
     let own = config("a", None);
-    for (software, is_admitted) in [("mooncake_client 0.6.0", true), ("mooncake_client 0.5.0", false)] {
+    for (software, version, is_admitted) in [
+        ("mooncake_client 0.7.0", 2, true),
+        ("mooncake_client 0.6.0", 1, false),
+    ] {
         let identity = Some(pb::Identity {
             software: software.into(),
             ..Default::default()
@@ -162,7 +162,7 @@ async fn releases_before_0_6_0_are_refused_in_both_directions() {
         let hello = pb::ClientHello {
             magic: MAGIC.into(),
             version_min: 1,
-            version_max: 1,
+            version_max: version,
             cluster_id: "a".into(),
             purpose: pb::Purpose::Data as i32,
             identity: identity.clone(),
@@ -173,7 +173,7 @@ async fn releases_before_0_6_0_are_refused_in_both_directions() {
 
         let (mut ours, mut theirs) = tokio::io::duplex(1 << 16);
         let reply = pb::ServerHello {
-            version: 1,
+            version,
             cluster_id: "a".into(),
             identity,
             ..Default::default()
@@ -186,7 +186,9 @@ async fn releases_before_0_6_0_are_refused_in_both_directions() {
         for result in [accepted, connected] {
             let refusal = result.err().map(|error| error.to_string());
             assert_eq!(refusal.is_none(), is_admitted, "{software}: {refusal:?}");
-            assert!(refusal.is_none_or(|text| text.contains("to 0.6.0 first") && text.contains(software)));
+            assert!(
+                refusal.is_none_or(|text| text.contains("one release at a time") && text.contains(software))
+            );
         }
     }
 }
@@ -221,7 +223,7 @@ async fn handshake_authentication_covers_fields_that_the_acceptor_does_not_know(
     let later = async {
         let mut hello = pb::ClientHello {
             magic: MAGIC.into(),
-            version_min: PROTOCOL_VERSION_MIN,
+            version_min: PROTOCOL_VERSION,
             version_max: PROTOCOL_VERSION,
             cluster_id: "a".into(),
             purpose: pb::Purpose::Session as i32,
@@ -269,6 +271,10 @@ async fn a_byte_order_mark_in_the_secret_is_ignored() {
         let (c, s) = shake(config("a", Some(opener)), config("a", Some(acceptor))).await;
         assert!(c.is_ok() && s.is_ok(), "{c:?} {s:?}");
     }
+    let mut old_release = config("a", Some(SECRET));
+    old_release.secret.as_mut().unwrap().key = Some(marked.as_bytes().into());
+    let (c, s) = shake(config("a", Some(marked)), old_release).await;
+    assert!(c.is_ok() && s.is_ok(), "{c:?} {s:?}");
     let (c, _) = shake(
         config("a", Some(marked)),
         config("a", Some("another-long-secret")),

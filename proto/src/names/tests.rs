@@ -231,30 +231,6 @@ fn pulled_version_is_not_located_until_it_has_weights() {
 }
 
 #[test]
-fn old_and_new_releases_can_read_each_others_catalogs() {
-    let mut new = catalog(
-        &[pinned("a"), pulled("b", &"b".repeat(40))],
-        &[record("b", 2, &["main", "v1"])],
-    );
-    new.order_for_older_readers();
-    let json = serde_json::to_string(&new).unwrap();
-    assert_eq!(serde_json::from_str::<NodeCatalog>(&json).unwrap(), new);
-
-    // An earlier release reads only these fields, and takes the first version that matches.
-    #[derive(Serialize, Deserialize)]
-    struct OldCatalog {
-        root: String,
-        versions: Vec<Version>,
-    }
-    let old: OldCatalog = serde_json::from_str(&json).unwrap();
-    let main = old.versions.iter().find(|v| v.can_be_main());
-    let tag = old.versions.iter().find(|v| v.pulled_as.contains(&"v1".into()));
-    assert_eq!([main, tag].map(|v| &v.unwrap().model), [&model("b"); 2]);
-    let read: NodeCatalog = serde_json::from_value(serde_json::json!(old)).unwrap();
-    assert_eq!(read.versions, new.versions);
-}
-
-#[test]
 fn model_id_resolves_to_the_earlier_commit_after_main_is_pulled_without_weights() {
     let mut versions = [pulled("b-1", "main"), entry("a")];
     versions[0].lacks_weights = true;

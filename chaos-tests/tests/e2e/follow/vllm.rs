@@ -20,7 +20,7 @@ impl Fleet {
 
     async fn start_engine(&self) -> Result<(Shared, String)> {
         let node = &self.cluster.client_endpoints[0];
-        engine::start(self.ok(&format!("wait chat --node={node}")).await?.trim()).await
+        engine::start(self.ok(&format!("wait chat --node-url={node}")).await?.trim()).await
     }
 }
 

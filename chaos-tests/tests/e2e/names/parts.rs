@@ -19,7 +19,7 @@ impl Hubs {
 
     fn wait(&self, node: usize, name: &str) -> String {
         format!(
-            "wait {name} --root={} --deadline=0",
+            "wait {name} --root={} --max-wait=0",
             self.fleet.cluster.roots[node].display()
         )
     }

@@ -60,7 +60,7 @@ async fn pulling_a_shard_fetches_its_series_and_metadata_requests_fetch_nothing(
 
     hubs.download(0, "main", "config.json", &commit).await?;
     let wait = format!(
-        "wait former --root={} --deadline=",
+        "wait former --root={} --max-wait=",
         hubs.fleet.cluster.roots[0].display()
     );
     hubs.fleet

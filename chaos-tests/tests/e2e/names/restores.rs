@@ -144,7 +144,7 @@ async fn new_node_serves_no_unconfirmed_restored_pin_and_deleting_the_pin_does_n
     hubs.fleet.cluster.clients[1].start()?;
     hubs.fleet.cluster.wait_ready().await?;
     let wait = format!(
-        "wait chat --max-wait=4s --node={}",
+        "wait chat --max-wait=4s --node-url={}",
         hubs.fleet.cluster.client_endpoints[1]
     );
     assert!(hubs.fleet.ctl(&wait).await?.2.contains("pin confirm chat"));

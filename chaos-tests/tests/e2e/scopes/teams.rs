@@ -480,7 +480,7 @@ async fn follow_takes_a_new_token_from_its_file() -> Result<()> {
     let (file, cluster) = (teams.directory("follow.token"), &teams.fleet.cluster);
     fs::write(&file, teams.create_token("old", json!({})).await?)?;
     let flags = format!(
-        "--node={} --token-file={} --ca-file={}",
+        "--node-url={} --token-file={} --ca-file={}",
         cluster.client_endpoints[0],
         file.display(),
         cluster.security().unwrap().ca_file().display()

@@ -33,7 +33,6 @@ async fn block_is_delivered_even_if_its_connection_closes_while_the_event_queue_
             instance_id: String::new(),
             software: String::new(),
             purpose: Purpose::Data,
-            version: 1,
             features: 0,
             certificate: None,
         },

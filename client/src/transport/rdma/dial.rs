@@ -185,8 +185,6 @@ impl Fabric {
             endpoint: Some(endpoints.remove(0)),
             more_endpoints: endpoints,
             depth: offers.iter().map(|(offer, _)| offer.depth()).min().unwrap_or(1),
-            // A 0.6.0 peer grants the trial read only if this is set.
-            tries: true,
             ..Default::default()
         };
         Ok((offers, said))

@@ -410,7 +410,7 @@ impl ResolvedPin {
         // A pin that names itself as its source keeps the record of where its version came from.
         let own = self.content.as_ref().filter(|_| self.is_own_source());
         let recorded = own.and_then(|content| state.pin_source(&self.body.name, &content.model));
-        let request = self.request.clone().filter(|_| state.stores_requests());
+        let request = self.request.clone();
         let is_new = state.pin(&self.body.name).is_none();
         PinChange {
             name: self.body.name.clone(),

@@ -14,7 +14,6 @@ use mooncake_proto::{
     labels::Location,
     manifest::{MAX_URL_BYTES, Seal},
     pb::session as pb,
-    text::cut,
 };
 use mooncake_state::{
     Cause, Failure, Fence, ModelVersion, ReportId, State, Traffic,
@@ -296,10 +295,6 @@ impl<'a> Report<'a> {
 
     /// The task result that the log must record, if any.
     fn decide(&self, node: &NodeId) -> Option<End> {
-        // A seed of 0.6.0 names a file that contradicts its base64 SHA-256, but does not fail the download.
-        if !self.wire.unmatched_file.is_empty() && self.version.is_some_and(|a| a.seal.is_none()) {
-            return Some(End::Failed(contradiction(&self.wire.unmatched_file)));
-        }
         if let Some(End::Acquired(seal)) = self.end {
             // Propose the seal only once. The node repeats `Acquired` with its progress while it rereads the files,
             // which can take hours.
@@ -389,16 +384,5 @@ impl<'a> Report<'a> {
                 }
             }
         }
-    }
-}
-
-fn contradiction(path: &str) -> pb::Failure {
-    pb::Failure {
-        code: Code::ChecksumMismatch.name().into(),
-        message: format!(
-            "'{}' does not have the declared checksum. Restore the file, or correct the manifest",
-            cut(path)
-        ),
-        ..pb::Failure::default()
     }
 }

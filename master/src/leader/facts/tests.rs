@@ -3,7 +3,7 @@ use super::{
     *,
 };
 use crate::metrics::Metrics;
-use mooncake_proto::{failure::Code, pb::session as pb};
+use mooncake_proto::pb::session as pb;
 use mooncake_state::{SUPPORTED_CLUSTER_VERSION, log::JobRequest};
 
 fn node() -> NodeId {
@@ -393,61 +393,4 @@ fn task_reports_are_validated_and_their_results_are_queued_in_order() {
         .report(&state, &metrics, &node(), number + 1, base, now)
         .unwrap();
     assert!(facts.progress(&model.into(), &node()).is_none());
-}
-
-#[test]
-fn unmatched_file_fails_a_download_only_if_the_model_is_not_sealed() {
-    let (mut facts, mut state, number) = with_job();
-    let model = state.wanted_models().next().unwrap().clone();
-    let schedule = crate::scheduler::Scheduler::default().schedule(&state, &facts.observed, 100_000);
-    let mut index = 3;
-    let mut commit = |state: &mut State, entry: Entry| {
-        index += 1;
-        state.apply_entry(index, entry);
-    };
-    for mutation in schedule.mutations {
-        commit(&mut state, mutation.at(100_000));
-    }
-    let id = state.report_id(&model, &node()).unwrap();
-    let mut acquired = |state: &State, unmatched_file: &str| {
-        let report = pb::TaskReport {
-            model: Some(model.clone().into()),
-            generation: id.generation,
-            fence: Some(id.fence.into()),
-            kind: pb::TaskKind::Acquire as i32,
-            outcome: pb::TaskOutcome::Acquired as i32,
-            seal: Some(pb::Seal {
-                block_size_bytes: 1 << 18,
-                algorithm: 1,
-                root: vec![1; 32].into(),
-            }),
-            extra_digests_checked: true,
-            unmatched_file: unmatched_file.into(),
-            ..Default::default()
-        };
-        let now = (Instant::now(), 100_001);
-        facts
-            .report(
-                state,
-                &Metrics::register(Default::default()),
-                &node(),
-                number,
-                report,
-                now,
-            )
-            .unwrap();
-        facts.take_pending().pop()
-    };
-
-    let entry = acquired(&state, "weights.bin").unwrap();
-    let Mutation::ReportFailed { failure, .. } = &entry.mutation else {
-        panic!("{entry:?}")
-    };
-    assert_eq!(failure.code, Code::ChecksumMismatch.name());
-    assert!(failure.message.contains("'weights.bin'") && !failure.retryable);
-
-    let entry = acquired(&state, "").unwrap();
-    commit(&mut state, entry);
-    assert!(state.is_sealed(&model));
-    assert!(acquired(&state, "weights.bin").is_none());
 }

@@ -61,7 +61,6 @@ impl Fleet {
                     .map(|(node, it)| ((node.clone(), it.name.clone()), it))
                     .collect(),
                 foreign: Engines::new(),
-                forgets_starts: false,
                 is_complete: self.node != NodeState::Awaited,
                 node: &|node| {
                     if node.0 == "n000" {

@@ -173,12 +173,12 @@ impl Apply<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{MIN_CLUSTER_VERSION, SUPPORTED_CLUSTER_VERSION, log::Mutation};
+    use crate::log::Mutation;
 
     #[test]
     fn new_blob_over_the_size_limit_evicts_the_oldest_unreferenced_one_from_cluster_version_22() {
         let bytes = Bytes::from(vec![0; MAX_PENDING_BYTES as usize / 64]);
-        for (version, is_refused) in [(MIN_CLUSTER_VERSION, true), (SUPPORTED_CLUSTER_VERSION, false)] {
+        for (version, is_refused) in [(21, true), (22, false)] {
             let mut state = State::new();
             state.apply_entry(1, Mutation::SetClusterVersion { version }.at(1));
             // Later blobs get lower digests, so that order by age differs from order by digest.

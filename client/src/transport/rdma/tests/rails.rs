@@ -279,7 +279,6 @@ async fn server_accepts_an_offer_of_one_port_and_refuses_an_offer_of_seventeen()
     let host = Host::new([Card::default(), Card::default()]);
     let mut offered = pb::RdmaSetUp {
         endpoint: Some(offer()),
-        tries: true,
         ..Default::default()
     };
     let (rails, said) = host.fabric.answer("a:1", &offered).await;
