@@ -168,9 +168,9 @@ pub struct Evidence {
     pub standstills: Vec<Standstill>,
     /// The results of hashing staged directories.
     pub directories: Vec<FolderSeen>,
-    /// What jobs staged after a model was disturbed.
+    /// The copies that jobs staged after the workload had damaged, replaced or deleted their model.
     pub copies: Vec<CopiesSeen>,
-    /// Operations on the pool.
+    /// The finished operations on the [pool](crate::workload::Pool) of nodes with pins and small stores.
     pub pool: Vec<PoolEvent>,
     /// The copies of protected models.
     pub protected: Vec<ProtectedSeen>,

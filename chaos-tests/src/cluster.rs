@@ -40,7 +40,7 @@ pub struct ClusterOptions {
     pub masters: usize,
     /// Number of clients.
     pub clients: usize,
-    /// Given to clients as `--allow-source`.
+    /// The source prefixes that clients may read, which they get as `--allow-source`.
     pub allow_sources: Vec<String>,
     /// The Raft timers of every master: the heartbeat interval, and the minimum and maximum random part of the election
     /// timeout. `None` selects the defaults.
@@ -150,7 +150,7 @@ pub struct Cluster {
     _temporary: Option<tempfile::TempDir>,
     /// Whether to print the end of every log on drop. The test runner shows that output only if the test failed.
     tells_on_drop: bool,
-    /// Held while this cluster exists; see [`RUNNING`].
+    /// This cluster's permit of [`RUNNING`], which is released on drop.
     _turn: Option<SemaphorePermit<'static>>,
 }
 
@@ -536,7 +536,7 @@ impl Cluster {
         Ok(snapshot)
     }
 
-    /// POST a job to the first running master.
+    /// POSTs a job to the first running master.
     pub async fn post_job(&mut self, body: &Value) -> Result<(u16, Value)> {
         let i = (0..self.masters.len())
             .find(|&i| self.masters[i].is_running())
@@ -577,7 +577,7 @@ impl Cluster {
         .await
     }
 
-    /// Creates a job, waits for `completed`.
+    /// Creates a job and waits for it to end. Fails unless it has completed.
     pub async fn complete(&mut self, body: &Value, deadline: Duration) -> Result<Value> {
         let snapshot = self.create(body).await?;
         let id = snapshot["job_id"].as_str().context("no job_id")?.to_owned();

@@ -323,7 +323,7 @@ impl Testbed {
         Ok(self.source.insert(source))
     }
 
-    /// What [`Testbed::serve`] started.
+    /// The source that [`Testbed::serve`] started.
     pub fn source(&self) -> Result<&HttpSource> {
         self.source.as_ref().context("this testbed serves no folder")
     }
@@ -485,7 +485,7 @@ fn seat(host: &Host, port: u16, http_port: u16, directory: PathBuf) -> Seat {
     }
 }
 
-/// A tmpfs below `dir`; the run unmounts it.
+/// Mounts a tmpfs below `dir`. It is unmounted when the run is removed.
 fn memory(dir: &Path, bytes: u64) -> Result<PathBuf> {
     let path = dir.join("memory");
     std::fs::create_dir(&path)?;

@@ -14,7 +14,7 @@ pub struct Weights(Vec<Tensor>);
 #[derive(Clone, Debug)]
 struct Tensor {
     name: String,
-    /// Its entry in the header.
+    /// The tensor's entry in the safetensors header.
     description: Value,
     bytes: Vec<u8>,
 }

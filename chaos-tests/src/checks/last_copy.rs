@@ -44,13 +44,13 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_model_is_detected() {
+    fn protected_model_without_an_intact_copy_is_a_violation() {
         assert_eq!(violations(&["a"], None), [0, 0]);
         assert_eq!(violations(&[], None), [1, 0]);
     }
 
     #[test]
-    fn a_last_copy_on_a_drained_node_is_detected() {
+    fn last_copy_on_a_drained_node_is_a_violation() {
         assert_eq!(violations(&["a", "b"], Some("a")), [0, 0]);
         assert_eq!(violations(&["b"], Some("a")), [0, 0]);
         assert_eq!(violations(&["a"], Some("a")), [0, 1]);

@@ -43,13 +43,13 @@ pub struct Replay {
     pub stale_changes: Vec<String>,
     /// Violations of the state's invariants, and changes to jobs that the state machine did not announce.
     pub state_faults: Vec<String>,
-    /// See [`super::outcomes`].
+    /// Descriptions of the wrong job outcomes that [`super::outcomes`] found.
     pub false_outcomes: Vec<String>,
     /// Descriptions of where two masters' logs differ. The caller that read the logs fills this in.
     pub log_conflicts: Vec<String>,
-    /// Evictions that relied on another copy.
+    /// The number of evictions that relied on another copy.
     pub evictions: u64,
-    /// Evictions of versions that had fallen out of a pin.
+    /// The number of evictions of versions that a pin no longer kept.
     pub expendable_evictions: u64,
     /// The number of applied commands, by name.
     pub commands: BTreeMap<&'static str, u64>,

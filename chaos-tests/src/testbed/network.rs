@@ -270,12 +270,12 @@ impl Network {
         Ok(address)
     }
 
-    /// Where this program's own connections to hosts come from.
+    /// The source address of this program's own connections to the hosts.
     pub fn door(&self) -> Ipv4Addr {
         self.door
     }
 
-    /// Namespace of the bridge; the port of host `m1` is called `m1` in it.
+    /// The bridge's namespace, in which each port has the name of its host, such as `m1`.
     pub fn bridge(&self) -> &Namespace {
         &self.bridge
     }

@@ -32,11 +32,11 @@ const JOBS: &str = "model-distribution/jobs";
 const FILES: [(&str, u64); 2] = [("weights.bin", 1280 << 10), ("config.json", 1000)];
 /// How much of the large file is downloaded before the source changes.
 const PARTIAL_BYTES: u64 = 512 << 10;
-/// Time for served blocks to reach the targets.
+/// The time allowed for the blocks that the source has served to reach the target nodes.
 const SPREAD: Duration = Duration::from_millis(300);
 /// How long to wait for a download to start. Faults can prevent it.
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest delay of either request in a race.
+/// The longest random delay before each of a delete and a create that race each other.
 const RACE_JITTER: Duration = Duration::from_millis(20);
 const POLL: Duration = Duration::from_millis(50);
 const ATTEMPTS: u32 = 5;

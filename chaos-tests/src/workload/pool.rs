@@ -61,9 +61,9 @@ struct State {
     staged: BTreeSet<String>,
     /// Models whose last copy the test itself may have destroyed.
     excused: BTreeSet<String>,
-    /// By pin: the last acknowledged version, then any that is still being requested.
+    /// For each pin, the last acknowledged version, followed by any that is still being requested.
     wanted: BTreeMap<&'static str, Vec<String>>,
-    /// By pin: the weights of its latest version.
+    /// For each pin, the weights of its latest version.
     weights: BTreeMap<&'static str, Weights>,
     /// The large model that is filling a store. Pins cannot converge until it is deleted.
     filler: Option<String>,
@@ -76,7 +76,7 @@ struct State {
 }
 
 impl Pool {
-    /// Nodes in the pool.
+    /// The number of nodes in the pool.
     pub const NODES: usize = 3;
 
     /// Makes the cluster's last clients the pool. Call it before they start.
@@ -90,7 +90,7 @@ impl Pool {
         }
     }
 
-    /// Models are written into `directory`, which the source serves at `url`.
+    /// Creates the pool. It writes its models into `directory`, which the source serves at `url`.
     pub fn new(cluster: &Cluster, scene: &Scene, history: Arc<History>, directory: &Path, url: &str) -> Self {
         Self {
             scene: scene.clone(),

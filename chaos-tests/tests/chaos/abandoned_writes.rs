@@ -97,7 +97,7 @@ async fn start(kind: BalancerKind) -> Result<Testbed> {
 }
 
 #[tokio::test]
-async fn shipped_balancers_close_an_abandoned_write() -> Result<()> {
+async fn write_abandoned_behind_a_shipped_balancer_does_not_undo_a_later_write() -> Result<()> {
     for kind in [BalancerKind::HaProxy, BalancerKind::Nginx] {
         let mut bed = start(kind).await?;
         // This freeze is usually too short for the master to notice a stall.

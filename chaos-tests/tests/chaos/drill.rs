@@ -77,7 +77,7 @@ async fn failures(bed: &mut Testbed, nemesis: Option<Nemesis>, flags: &str) -> R
 }
 
 #[tokio::test]
-async fn fails_if_the_balancer_waits_for_a_frozen_master_or_has_one_backend() -> Result<()> {
+async fn drill_fails_if_the_balancer_waits_for_a_frozen_master_or_has_one_backend() -> Result<()> {
     let mut bed = start(BalancerKind::HaProxy).await?;
     let freeze = Some(Nemesis::Freeze(Who::Leader));
     // Give HAProxy the routes and timeouts that release 0.6.0 shipped.
@@ -120,7 +120,7 @@ async fn fails_if_the_balancer_waits_for_a_frozen_master_or_has_one_backend() ->
 }
 
 #[tokio::test]
-async fn fails_if_a_route_of_the_nodes_is_closed_or_a_master_has_no_supervisor() -> Result<()> {
+async fn drill_fails_if_nodes_cannot_reach_a_master_or_a_killed_master_is_not_restarted() -> Result<()> {
     let mut bed = start(BalancerKind::HaProxy).await?;
     bed.network.cut_both(&client_host(0), &client_host(1))?;
     let findings = failures(&mut bed, None, "--duration=1s --max-staging=15s").await?;

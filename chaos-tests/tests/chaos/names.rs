@@ -24,7 +24,7 @@ fn use_name(process: &mut Process, program: &str, name: &str, dir: &Path) -> Res
 }
 
 #[tokio::test]
-async fn names_may_resolve_late_and_change_their_address() -> Result<()> {
+async fn cluster_works_when_host_names_resolve_late_or_change_their_address() -> Result<()> {
     let mut cluster = Cluster::prepare(&ClusterOptions {
         masters: 1,
         clients: 1,
@@ -165,7 +165,7 @@ async fn failover_and_transfers_outlast_slow_and_dead_name_servers() -> Result<(
 }
 
 #[tokio::test]
-async fn the_balancers_resolve_names_again() -> Result<()> {
+async fn balancers_follow_a_masters_host_name_to_its_new_address() -> Result<()> {
     let cluster = Cluster::start(ClusterOptions {
         masters: 1,
         clients: 0,

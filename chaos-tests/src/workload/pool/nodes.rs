@@ -1,4 +1,5 @@
-//! The operator: stages models whose last copy must stay, and drains and replaces nodes, one step at a time.
+//! The pool's worker that acts as an operator. It stages models whose last copy must stay, and drains and replaces
+//! nodes, one step at a time.
 
 use super::{FILE, MODEL_BYTES, POLL, Pool};
 use crate::{

@@ -83,7 +83,7 @@ async fn one_wrong_clock_does_not_move_cluster_time() -> Result<()> {
             "{found:?}"
         );
 
-        // The two survivors of a failover disagree.
+        // After a failover, the clocks of the two remaining masters disagree.
         transfer(&mut bed, 2).await?;
         bed.cluster.masters[2].kill();
         expect_date(&mut bed, &format!("failover-{direction}"), 0).await?;

@@ -12,7 +12,7 @@ const DISK_BYTES: u64 = 64 << 20;
 const CANARY: &[u8] = &[7; 64 << 10];
 
 #[tokio::test]
-async fn power_loss_on_all_masters_keeps_what_was_acknowledged() -> Result<()> {
+async fn acknowledged_writes_survive_power_loss_on_all_masters() -> Result<()> {
     let mut bed = masters_only(|o| o.master_disk_bytes = Some(DISK_BYTES)).await?;
     let leader = bed.cluster.leader().await?;
     assert_eq!(write(&bed, leader, "synced").await?, 201);

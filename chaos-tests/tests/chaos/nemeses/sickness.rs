@@ -104,8 +104,7 @@ async fn jobs_complete_under_each_disk_network_and_dns_fault_and_none_is_lost() 
 }
 
 #[tokio::test]
-async fn master_that_most_nodes_reach_is_not_made_leader_again_if_it_won_that_way_and_resigned() -> Result<()>
-{
+async fn leadership_does_not_return_to_the_best_connected_master_after_it_resigns() -> Result<()> {
     let (mut bed, models) = start().await?;
     for master in [0, 1, 2] {
         whole(&mut bed).await?;
@@ -216,7 +215,8 @@ async fn job_completes_when_the_leader_is_cut_off_from_other_masters_but_not_fro
 }
 
 #[tokio::test]
-async fn a_leader_whose_http_port_is_blocked_resigns_and_one_without_its_directory_exits() -> Result<()> {
+async fn leader_resigns_if_its_http_port_is_blocked_and_exits_if_its_data_directory_is_deleted() -> Result<()>
+{
     let (mut bed, models) = start().await?;
     let leader = bed.cluster.leader().await?;
     for from in Vec::from_iter(bed.network.hosts().map(|host| host.address)) {
@@ -280,7 +280,7 @@ async fn a_forwarded_read_is_resent_if_its_connection_stalls_after_a_brief_outag
     let hosts = [leader, follower].map(master_host);
     assert_eq!(write(&bed, follower, "opens-the-connection").await?, 201);
 
-    // Stands in for a long TCP backoff: the connection that carries the next large request stays silent, and new ones work.
+    // Imitate a long TCP backoff: the connection that carries the next large request stays silent, while new ones work.
     let from = bed.network.host(&hosts[1])?.address;
     let namespace = &bed.network.host(&hosts[0])?.namespace;
     let stall = format!(

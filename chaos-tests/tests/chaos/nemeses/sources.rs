@@ -166,7 +166,7 @@ async fn truncated_responses_are_resumed_where_they_ended() -> Result<()> {
 }
 
 #[tokio::test]
-async fn an_endless_body_is_cut_off() -> Result<()> {
+async fn client_stops_reading_a_source_response_that_never_ends() -> Result<()> {
     let (mut bed, directory) = bed().await?;
     let endless = Behaviour::Endless;
     throughout(&mut bed, &directory, endless, "endless", 1, "failed").await?;

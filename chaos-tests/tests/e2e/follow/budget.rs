@@ -1,4 +1,5 @@
-//! The budget of unavailable engines, the health checks behind it, and what operators are shown.
+//! Tests how `--max-reloading` limits the number of unavailable engines: how health checks end an engine's turn (its
+//! permission to reload), and what operators are shown.
 
 use super::{order::Engines, rollouts::begin_loads, *};
 
@@ -196,13 +197,13 @@ async fn version_that_makes_an_engine_unhealthy_is_stopped_and_the_good_one_relo
 }
 
 #[tokio::test]
-async fn a_hung_load_fails_at_its_timeout_and_a_plain_rollback_returns_to_the_good_version() -> Result<()> {
+async fn hung_load_times_out_and_rollback_without_a_revision_returns_to_the_good_version() -> Result<()> {
     let engines = Engines::start_with(1, 3, "1", &["--load-timeout=3s"]).await?;
     let (fleet, good) = (&engines.fleet, engines.mocks[0].lock().weights.clone());
     fleet.prints("pin get chat", "\ngood ").await?;
     engines.block_loads(true);
     fleet.next_version(BYTES, "").await?;
-    // One engine serves this version, so it is not rejected.
+    // Let one engine finish its load, because a failed version that no engine serves would be rejected.
     begin_loads(&engines.mocks, 2).await?;
     fleet
         .prints("pin get chat", "it has not finished within --load-timeout")
