@@ -13,11 +13,12 @@ use crate::{
     testbed::Namespace,
 };
 use anyhow::{Context, Result, bail, ensure};
+use mooncake_api_client::{Client, Credentials};
 use mooncake_testing::Deadline;
-use reqwest::StatusCode;
+use reqwest::{StatusCode, Url};
 use serde_json::Value;
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
@@ -26,6 +27,9 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 /// How long a cluster may take to form, or to have a leader again, on a busy 2-core machine.
 pub const READY_DEADLINE: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
+/// The path of the jobs, for requests that cannot use [`Cluster::api`].
+pub const JOBS_PATH: &str = "/api/v1/model-distribution/jobs";
 /// The name of the master's binary in the target directory.
 pub const MASTER: &str = "mooncake_master";
 /// The message that a master logs after installing the leader's snapshot (`master/src/consensus/service.rs`).
@@ -343,6 +347,19 @@ impl Cluster {
         format!("{}={}/{http}", self.ids[master], self.rpc_addresses[master])
     }
 
+    /// A typed client for the current masters, with the credentials of [`Self::secure`].
+    ///
+    /// It retries for a few seconds and fails over between the masters. Use [`Self::http`] instead to ask one master,
+    /// to make exactly one attempt, or to check a status code, a header or the JSON itself.
+    pub fn api(&self) -> Result<Client> {
+        let endpoints: Result<Vec<_>, _> = self.endpoints.iter().map(|url| Url::parse(url)).collect();
+        let credentials = match &self.security {
+            Some(security) => security.admin_credentials()?,
+            None => Credentials::default(),
+        };
+        Ok(Client::new(&endpoints?, REQUEST_TIMEOUT, &credentials)?)
+    }
+
     /// Runs `mooncakectl` against these masters. Returns its exit code, standard output and standard error.
     pub async fn ctl(&self, endpoints: &[usize], args: &[&str]) -> Result<(i32, String, String)> {
         let mut all = Vec::new();
@@ -421,15 +438,21 @@ impl Cluster {
         for &client in clients {
             self.client_ready(client).await?;
         }
-        let nodes = self.get("/api/v1/nodes").await?;
+        let statuses = self.node_statuses().await?;
         for id in clients.iter().map(|&client| &self.nodes[client]) {
-            let status = nodes["nodes"]
-                .as_array()
-                .and_then(|n| n.iter().find(|n| n["node_id"] == *id))
-                .map(|n| n["status"].clone());
-            ensure!(status == Some("up".into()), "node {id} is {status:?}");
+            let status = statuses.get(id);
+            ensure!(status.is_some_and(|it| it == "up"), "node {id} is {status:?}");
         }
         Ok(())
+    }
+
+    /// The status of each node that the masters list, by node id.
+    async fn node_statuses(&mut self) -> Result<BTreeMap<String, Value>> {
+        let list = self.get("/api/v1/nodes").await?;
+        let nodes = list["nodes"].as_array().into_iter().flatten();
+        Ok(nodes
+            .filter_map(|node| Some((node["node_id"].as_str()?.to_owned(), node["status"].clone())))
+            .collect())
     }
 
     /// Waits until the current process of client `node` has registered, and the masters list it as up.
@@ -441,16 +464,12 @@ impl Cluster {
     pub async fn wait_node_status(&mut self, node: usize, status: &str) -> Result<()> {
         let deadline = Deadline::after(READY_DEADLINE);
         loop {
-            let nodes = self.get("/api/v1/nodes").await?;
-            let all = nodes["nodes"].as_array().map(Vec::as_slice).unwrap_or_default();
-            if all
-                .iter()
-                .any(|n| n["node_id"] == *self.nodes[node] && n["status"] == status)
-            {
+            let (statuses, id) = (self.node_statuses().await?, &self.nodes[node]);
+            if statuses.get(id).is_some_and(|it| it == status) {
                 return Ok(());
             }
             deadline
-                .pause(|| format!("node {} is {status}: {nodes:#}", self.nodes[node]))
+                .pause(|| format!("node {id} is {status}: {statuses:?}"))
                 .await?;
         }
     }
@@ -477,6 +496,9 @@ impl Cluster {
 
     /// Sends a GET to any running master. After a 503, a 504 or a connection error, it tries the next master, until
     /// [`READY_DEADLINE`].
+    ///
+    /// The cluster's own waits use this and not [`Self::api`], because they must fail on a 500, and must work in tests
+    /// that give their own certificates or tokens to [`Self::http`].
     pub async fn get(&mut self, path: &str) -> Result<Value> {
         let until = Instant::now() + READY_DEADLINE;
         let mut last = anyhow::anyhow!("no master is running");
@@ -513,7 +535,7 @@ impl Cluster {
     }
 
     async fn post_to(&self, master: usize, path: &str, body: &Value) -> Result<(u16, Value)> {
-        let url = format!("{}/api/v1/model-distribution/jobs{path}", self.endpoints[master]);
+        let url = format!("{}{JOBS_PATH}{path}", self.endpoints[master]);
         let until = Instant::now() + READY_DEADLINE;
         loop {
             let answer = self.http.post(&url).json(body).send().await?;
@@ -546,8 +568,7 @@ impl Cluster {
 
     /// Reads the job's status.
     pub async fn job(&mut self, id: &str) -> Result<Value> {
-        self.get(&format!("/api/v1/model-distribution/jobs?job_id={id}"))
-            .await
+        self.get(&format!("{JOBS_PATH}?job_id={id}")).await
     }
 
     /// Waits until the job's status satisfies `done`.
@@ -640,7 +661,5 @@ pub fn http_client() -> Result<reqwest::Client> {
 }
 
 fn http_builder() -> reqwest::ClientBuilder {
-    reqwest::Client::builder()
-        .no_proxy()
-        .timeout(Duration::from_secs(90))
+    reqwest::Client::builder().no_proxy().timeout(REQUEST_TIMEOUT)
 }

@@ -8,7 +8,7 @@
 //! bed.cluster.masters[leader].kill();
 //! bed.network.partition(&[&["m1", "m2"], &["m3"]])?;
 //! bed.network.heal()?;
-//! bed.cluster.http.get(format!("{}/api/v1/nodes", bed.url())).send().await?; // through the load balancer
+//! let nodes = bed.cluster.api()?.nodes().await?;
 //! bed.finish();
 //! # Ok(()) }
 //! ```

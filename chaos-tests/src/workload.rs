@@ -9,6 +9,9 @@
 //!
 //! The seed determines each caller's requests, models and nodes. It does not determine the responses, nor therefore
 //! which jobs a caller revisits.
+//!
+//! The workload does not use the typed API client, which retries and fails over. The history needs the outcome of each
+//! single attempt, and the workers must notice an unknown outcome or a 500.
 
 mod api;
 mod audit;

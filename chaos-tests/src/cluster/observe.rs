@@ -1,6 +1,6 @@
 //! Reads a cluster's term, metrics and job changes, for the benchmarks.
 
-use super::Cluster;
+use super::{Cluster, JOBS_PATH};
 use anyhow::{Context, Result};
 use serde_json::Value;
 use std::time::Duration;
@@ -38,10 +38,8 @@ impl Cluster {
     /// Long-polls the job. Returns its status once its version exceeds `since`, it has ended, or `wait` has passed.
     pub async fn job_after(&mut self, id: &str, since: u64, wait: Duration) -> Result<Value> {
         let wait_ms = wait.as_millis().max(1);
-        self.get(&format!(
-            "/api/v1/model-distribution/jobs?job_id={id}&since={since}&wait={wait_ms}ms"
-        ))
-        .await
+        self.get(&format!("{JOBS_PATH}?job_id={id}&since={since}&wait={wait_ms}ms"))
+            .await
     }
 }
 

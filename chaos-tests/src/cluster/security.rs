@@ -3,6 +3,7 @@
 use super::{Cluster, http_builder};
 use crate::{process::binary_path, testbed::command};
 use anyhow::{Context, Result};
+use mooncake_api_client::Credentials;
 use mooncake_proto::hello::Secret;
 use mooncake_tls::{Files, Identity, Mode, Tls};
 use reqwest::header::{AUTHORIZATION, HeaderMap};
@@ -23,6 +24,15 @@ impl Security {
     /// The path of the file with the admin token.
     pub fn token_file(&self) -> PathBuf {
         self.dir.join("admin-token")
+    }
+
+    /// The authority and the admin token, for the typed client.
+    pub(super) fn admin_credentials(&self) -> Result<Credentials> {
+        let authority = fs::read_to_string(self.ca_file())?;
+        Ok(Credentials::new(
+            &authority,
+            &fs::read_to_string(self.token_file())?,
+        )?)
     }
 
     /// Issues or replaces a certificate. `hosts` is a comma-separated list.

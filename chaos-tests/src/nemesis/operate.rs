@@ -29,6 +29,7 @@ pub(super) async fn transfer_storm(bed: &mut Testbed, times: u32) -> Result<()> 
     let mut moved = 0;
     while moved < times {
         let next = (leader + 1) % masters;
+        // The typed client is not used, because the leader itself must respond to every request.
         let url = format!("{}/api/v1/cluster/transfer", bed.cluster.endpoints[leader]);
         let wish = json!({"to": bed.cluster.ids[next]});
         let answer = bed.cluster.http.post(url).json(&wish).send().await?;

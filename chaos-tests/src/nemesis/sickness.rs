@@ -3,7 +3,7 @@
 use super::{Undo, Who, inject::disk, operate};
 use crate::{
     Model, Testbed,
-    cluster::READY_DEADLINE,
+    cluster::{JOBS_PATH, READY_DEADLINE},
     testbed::{SlowSyncs, client_host, master_host},
 };
 use anyhow::{Context, Result, bail, ensure};
@@ -217,10 +217,11 @@ impl Testbed {
             &self.cluster.nodes[client],
         );
         let mut body = model.request(id, &format!("{}/{id}", self.source()?.url), node, &[node])?;
-        let url = format!("{}/api/v1/model-distribution/jobs", self.url());
+        let url = format!("{}{JOBS_PATH}", self.url());
         let (started, mut is_acknowledged) = (Instant::now(), false);
         loop {
-            // A retry of the request returns the job's status.
+            // A retry of the request returns the job's status. The typed client would hide the 201 that reveals a
+            // lost job.
             let send = async {
                 let response = self
                     .cluster

@@ -18,7 +18,7 @@ use crate::{
     },
 };
 use anyhow::{Context, Result, anyhow, ensure};
-use mooncake_proto::DEFAULT_CLUSTER_ID;
+use mooncake_proto::{DEFAULT_CLUSTER_ID, api::NodeStatus};
 use serde_json::json;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -425,8 +425,8 @@ async fn converge(
     }
 }
 
-async fn all_well(bed: &mut Testbed, observer: &Observer, pool: &Pool) -> Result<()> {
-    let cluster = &mut bed.cluster;
+async fn all_well(bed: &Testbed, observer: &Observer, pool: &Pool) -> Result<()> {
+    let cluster = &bed.cluster;
     for (i, url) in cluster.endpoints.iter().enumerate() {
         let answer = cluster
             .http
@@ -439,42 +439,29 @@ async fn all_well(bed: &mut Testbed, observer: &Observer, pool: &Pool) -> Result
     }
     let settled = tokio::time::timeout(workload::ANSWER_TIMEOUT, pool.settle()).await;
     settled.context("the pool's requests get no response")??;
-    let nodes = cluster.get("/api/v1/nodes").await?;
-    let real = |node: &&serde_json::Value| node["node_id"] != workload::GHOST;
-    for node in nodes["nodes"].as_array().into_iter().flatten().filter(real) {
+    // Ignore the fake node (the ghost), which has stopped. Its last job ends only after the grace period, and it
+    // confirms no deletion of a copy that a drain gave it.
+    let api = cluster.api()?;
+    for node in api.nodes().await?.nodes {
+        let (id, status) = (node.node_id, node.status);
         ensure!(
-            node["status"] == "up",
-            "node {} is {}",
-            node["node_id"],
-            node["status"]
+            status == NodeStatus::Up || id.as_str() == workload::GHOST,
+            "node {id} is {status:?}"
         );
     }
-    for status in ["planned", "seeding", "replicating"] {
-        let path = format!("/api/v1/model-distribution/jobs?status={status}&limit=10");
-        let jobs = cluster.get(&path).await?;
-        // Ignore the jobs of the fake node (the ghost). It has stopped, so its last job ends only after the grace
-        // period.
-        let real = |job: &&serde_json::Value| {
-            !job["job_id"]
-                .as_str()
-                .unwrap_or_default()
-                .starts_with(workload::GHOST_JOB)
-        };
-        let job = jobs["jobs"].as_array().into_iter().flatten().find(real);
+    for job in api.unfinished_jobs(None).await? {
+        let (id, status) = (job.job_id, job.status);
         ensure!(
-            job.is_none(),
-            "job {} is still {status}",
-            job.map(|j| j["job_id"].to_string()).unwrap_or_default()
+            id.as_str().starts_with(workload::GHOST_JOB),
+            "job {id} is still {status:?}"
         );
     }
-    let pending = cluster.get("/api/v1/models/deletions").await?;
-    // Ignore the fake node (the ghost). A drain may have chosen it, and it confirms no deletion.
-    let deletion = pending["deletions"]
-        .as_array()
-        .context("no deletions field")?
-        .iter()
-        .find(real);
-    ensure!(deletion.is_none(), "still pending: {pending}");
+    for deletion in api.deletions().await?.deletions {
+        ensure!(
+            deletion.node_id.as_str() == workload::GHOST,
+            "still pending: {deletion:?}"
+        );
+    }
     let seen = observer.look(true).await;
     ensure!(
         seen.len() == cluster.endpoints.len(),

@@ -5,7 +5,10 @@ use super::{
     audit::Auditor,
     planner::{Known, Planner, Sent, Step},
 };
-use crate::history::{Answer, Body, History, Kind, Op, Outcome, Record};
+use crate::{
+    cluster::JOBS_PATH,
+    history::{Answer, Body, History, Kind, Op, Outcome, Record},
+};
 use anyhow::Result;
 use mooncake_proto::api::{HEADER_APPLIED_INDEX, HEADER_SERVED_BY, HEADER_TERM};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
@@ -123,7 +126,7 @@ impl Caller {
 
     async fn ask(&mut self, endpoint: usize, kind: Kind, body: Option<&serde_json::Value>) -> Op {
         let Endpoint { name, url } = &self.endpoints[endpoint];
-        let jobs = format!("{url}/api/v1/model-distribution/jobs");
+        let jobs = format!("{url}{JOBS_PATH}");
         let stale = kind
             .stale_from()
             .map(|from| format!("consistency=stale&min_index={from}"));

@@ -7,7 +7,7 @@
 
 use super::{Planner, Scene};
 use crate::{
-    cluster::Security,
+    cluster::{JOBS_PATH, Security},
     history::{History, Record, StaleReport},
     session::NodeSession,
 };
@@ -27,7 +27,6 @@ use tokio::sync::watch;
 pub const GHOST: &str = "192.0.2.7:7000";
 /// The prefix of the ids of the fake node's jobs.
 pub const GHOST_JOB: &str = "ghost-";
-const JOBS: &str = "/api/v1/model-distribution/jobs";
 /// The timeout for a master's response, after which the fake node searches for the leader again.
 const SILENCE: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(500);
@@ -150,7 +149,7 @@ impl Ghost {
         let model = self.scene.library.reserved().context("no model is reserved")?;
         let id = format!("{GHOST_JOB}{}", self.made);
         let sent = Planner::job(&id, model, GHOST, &[GHOST.to_owned()]);
-        let url = self.url(master, JOBS);
+        let url = self.url(master, JOBS_PATH);
         let post = self.scene.http.post(url).json(&*sent.request).timeout(SILENCE);
         // If the response is lost, the retry uses the same id and finds the existing job.
         let answer = post.send().await?.error_for_status();
@@ -163,7 +162,7 @@ impl Ghost {
     /// Forgets the job if it has ended.
     async fn look(&mut self, master: usize) -> Result<()> {
         let Some(job) = &self.job else { return Ok(()) };
-        let answer = self.get(master, &format!("{JOBS}/{job}")).send().await?;
+        let answer = self.get(master, &format!("{JOBS_PATH}/{job}")).send().await?;
         let seen: mooncake_proto::api::JobDetails = answer.error_for_status()?.json().await?;
         if seen.status.is_terminal() {
             self.job = None;

@@ -1,12 +1,15 @@
 //! Callers that give up on a frozen master, resend their write and move on. The master must not carry out the abandoned
 //! write when it thaws, because that would undo the later ones.
+//!
+//! The writes avoid the typed client, because the tests decide when each attempt is abandoned.
 
 use crate::{LONG, balancers::reconfigure_haproxy};
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
-use mooncake_proto::api::NodeLabels;
+use mooncake_proto::{api::NodeLabels, ids::NodeId};
 use mooncake_testbed::{
     Cluster, ClusterOptions, Testbed, TestbedOptions,
+    cluster::JOBS_PATH,
     testbed::{BalancerKind, command},
 };
 use mooncake_testing::eventually;
@@ -30,8 +33,8 @@ fn labels_path(cluster: &Cluster) -> String {
     format!("/api/v1/nodes/{}/labels", cluster.nodes[0])
 }
 
-async fn labels(cluster: &mut Cluster) -> Result<NodeLabels> {
-    Ok(serde_json::from_value(cluster.get(&labels_path(cluster)).await?)?)
+async fn labels(cluster: &Cluster) -> Result<NodeLabels> {
+    Ok(cluster.api()?.labels(&NodeId(cluster.nodes[0].clone())).await?)
 }
 
 /// Freezes a follower for at least `frozen`, and checks that no write is undone. Meanwhile each caller sets its own
@@ -77,7 +80,7 @@ async fn no_write_is_undone(bed: &mut Testbed, patience: Duration, frozen: Durat
     bed.cluster.wait_ready().await?;
     // No event shows that an abandoned write will never be applied, so allow it some time.
     sleep(Duration::from_secs(1)).await;
-    let mut undone = labels(&mut bed.cluster).await?.assigned;
+    let mut undone = labels(&bed.cluster).await?.assigned;
     undone.retain(|_, value| value != "new");
     ensure!(
         undone.is_empty(),
@@ -136,7 +139,7 @@ async fn single_master(is_secure: bool) -> Result<Cluster> {
 #[tokio::test]
 async fn after_a_stall_only_the_writes_that_arrived_before_its_end_are_refused() -> Result<()> {
     for is_secure in [false, true] {
-        let mut cluster = single_master(is_secure).await?;
+        let cluster = single_master(is_secure).await?;
         let (http, url) = (
             cluster.http.clone(),
             format!("{}{}", cluster.endpoints[0], labels_path(&cluster)),
@@ -155,7 +158,7 @@ async fn after_a_stall_only_the_writes_that_arrived_before_its_end_are_refused()
         };
         let write = |key: &str| send(http.post(&url).json(&label(key, "x")));
         // This body does not fit into the sockets' buffers, so most of it arrives after the stall.
-        let jobs = format!("{}/api/v1/model-distribution/jobs", cluster.endpoints[0]);
+        let jobs = format!("{}{JOBS_PATH}", cluster.endpoints[0]);
         let large = || {
             send(
                 http.post(&jobs)
@@ -185,7 +188,7 @@ async fn after_a_stall_only_the_writes_that_arrived_before_its_end_are_refused()
             assert_eq!((large, read), (expected.1, 200), "{key}");
         }
         assert_eq!(try_join_all((0..8).map(|_| write("afterwards"))).await?, [200; 8]);
-        let keys = labels(&mut cluster).await?.assigned.into_keys();
+        let keys = labels(&cluster).await?.assigned.into_keys();
         assert_eq!(Vec::from_iter(keys), ["afterwards", "brief"]);
     }
     Ok(())

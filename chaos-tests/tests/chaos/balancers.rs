@@ -1,11 +1,13 @@
 //! Tests both shipped load balancer configurations. Requests keep succeeding when a master dies, and a write that may
 //! have been applied is never reported as refused.
+//!
+//! These tests avoid the typed client, whose retries would hide what the balancer does.
 
 use crate::LONG;
 use anyhow::{Result, ensure};
 use mooncake_testbed::{
     Model, Process, Testbed, TestbedOptions,
-    cluster::{http_client, loopback, run_to_end},
+    cluster::{JOBS_PATH, http_client, loopback, run_to_end},
     testbed::{Balancer, BalancerKind, WireFault, command, master_host},
 };
 use mooncake_testing::eventually;
@@ -46,7 +48,7 @@ pub(crate) async fn reconfigure_haproxy(bed: &mut Testbed, edit: impl Fn(&str) -
 /// the balancer does not know counts as 502.
 async fn request(bed: &Testbed, kind: BalancerKind, n: usize) -> Result<u16> {
     let body: Value = json!({"job_id": format!("none-{n}")});
-    let url = format!("{}/api/v1/model-distribution/jobs", bed.url());
+    let url = format!("{}{JOBS_PATH}", bed.url());
     let status = match (bed.cluster.http.post(url).json(&body).send().await, kind) {
         (Ok(answer), _) => answer.status(),
         // On a reused caller connection, HAProxy closes the connection instead of responding with 502.
@@ -218,7 +220,7 @@ async fn a_lost_write_is_not_told_as_refused(kind: BalancerKind) -> Result<()> {
             Instant::now() < until,
             "{lost} writes, {told} of them answered, and {repeated} reads came to the dying master"
         );
-        let url = format!("{}/api/v1/model-distribution/jobs", balancer.url);
+        let url = format!("{}{JOBS_PATH}", balancer.url);
         let before = taken.load(Ordering::SeqCst);
         // Choose randomly. Alternating would match the balancer's round robin, so each kind of request would always
         // reach the same master.
@@ -307,7 +309,7 @@ async fn long_polls_leave_a_lost_master(kind: BalancerKind) -> Result<()> {
         bed.source()?.hold_at(0);
         let request = model.request(fault, &format!("{source}/{fault}"), &node, &[&node])?;
         bed.cluster.create(&request).await?;
-        let url = format!("{}/api/v1/model-distribution/jobs/{fault}", bed.url());
+        let url = format!("{}{JOBS_PATH}/{fault}", bed.url());
         let (leader, mut callers) = (bed.cluster.leader().await?, JoinSet::new());
         // The leader also counts the polls that were forwarded to it.
         eventually("polls on every master", async || {

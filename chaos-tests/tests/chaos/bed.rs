@@ -4,6 +4,7 @@ use crate::LONG;
 use anyhow::{Context, Result};
 use mooncake_testbed::{
     Disk, Model, Testbed, TestbedOptions,
+    cluster::JOBS_PATH,
     testbed::{Rule, WireFault, command},
 };
 use std::{
@@ -267,7 +268,7 @@ async fn distribution_completes_across_the_testbed_network() -> Result<()> {
     let targets: Vec<&str> = nodes.iter().map(String::as_str).collect();
     let request = model.request("net-1", &url, &nodes[0], &targets)?;
     // Create the job through the load balancer.
-    let url = format!("{}/api/v1/model-distribution/jobs", bed.url());
+    let url = format!("{}{JOBS_PATH}", bed.url());
     let answer = bed.cluster.http.post(url).json(&request).send().await?;
     assert_eq!(answer.status(), 201, "{}", answer.text().await?);
     let done = bed.cluster.wait_ended("net-1", LONG).await?;

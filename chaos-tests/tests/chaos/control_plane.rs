@@ -2,6 +2,8 @@
 
 use crate::LONG;
 use anyhow::Result;
+use mooncake_api_client::JobFilter;
+use mooncake_proto::api::JobStatus;
 use mooncake_testbed::{Model, Process, Testbed, TestbedOptions};
 use mooncake_testing::eventually;
 use std::{collections::BTreeSet, fs, time::Duration};
@@ -68,13 +70,14 @@ async fn example_control_plane_neither_loses_nor_duplicates_a_job() -> Result<()
         example.log_tail()
     );
 
-    let page = bed
+    let jobs = bed
         .cluster
-        .get("/api/v1/model-distribution/jobs?limit=1000")
-        .await?;
-    let jobs = page["jobs"].as_array().unwrap();
-    let completed = jobs.iter().filter(|job| job["status"] == "completed");
-    let models = BTreeSet::from_iter(completed.map(|job| job["model_ref"].to_string()));
+        .api()?
+        .jobs(&JobFilter::default(), u32::MAX)
+        .await?
+        .jobs;
+    let completed = jobs.iter().filter(|job| job.status == JobStatus::Completed);
+    let models = BTreeSet::from_iter(completed.map(|job| &job.model_ref));
     assert_eq!((jobs.len(), models.len()), (JOBS, JOBS));
     bed.finish();
     Ok(())

@@ -25,10 +25,13 @@ async fn start(kind: BalancerKind) -> Result<Testbed> {
 }
 
 async fn assert_clean(bed: &mut Testbed) -> Result<()> {
-    for path in ["models", "tokens", "teams"] {
-        let listing = bed.cluster.get(&format!("/api/v1/{path}")).await?.to_string();
-        assert!(!listing.contains("mooncake-drill"), "{listing}");
-    }
+    bed.cluster.leader().await?;
+    let api = bed.cluster.api()?;
+    let listing = format!(
+        "{:?}",
+        (api.models(None).await?, api.tokens().await?, api.teams().await?)
+    );
+    assert!(!listing.contains("mooncake-drill"), "{listing}");
     Ok(())
 }
 

@@ -1,4 +1,6 @@
 //! Checks that each nemesis (injected fault) has a visible effect, and that the cluster recovers after it is healed.
+//!
+//! Most requests here avoid the typed client, because they check how one particular master responds to one attempt.
 
 mod clients;
 mod clocks;
@@ -12,7 +14,8 @@ mod sources;
 mod stalls;
 
 use anyhow::{Context, Result, ensure};
-use mooncake_testbed::{ClusterOptions, Testbed, TestbedOptions};
+use mooncake_api_client::JobFilter;
+use mooncake_testbed::{ClusterOptions, Testbed, TestbedOptions, cluster::JOBS_PATH};
 use mooncake_testing::eventually;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -110,7 +113,7 @@ pub(crate) async fn post_job(
     id: &str,
     chunks: usize,
 ) -> Result<u16> {
-    let url = format!("{url}/api/v1/model-distribution/jobs");
+    let url = format!("{url}{JOBS_PATH}");
     let names = json!({"model_id": id, "revision": "r1", "format": "bin", "provider": "test"});
     let mut manifest = names.clone();
     manifest["total_size_bytes"] = chunks.into();
@@ -135,6 +138,18 @@ pub(crate) async fn post_job(
     let text = answer.text().await?;
     ensure!(!matches!(status, 400..429), "{status}: {text}");
     Ok(status)
+}
+
+/// Returns the job's creation time, as the masters have recorded it.
+async fn created_at(bed: &Testbed, id: &str) -> Result<String> {
+    let jobs = bed
+        .cluster
+        .api()?
+        .jobs(&JobFilter::default(), u32::MAX)
+        .await?
+        .jobs;
+    let job = jobs.into_iter().find(|job| job.job_id.as_str() == id);
+    Ok(job.with_context(|| format!("job {id} is not listed"))?.created_at)
 }
 
 /// Waits until all masters are ready and have equal states at equal log indices. Returns their common term.

@@ -1,13 +1,14 @@
 //! Fleets whose nodes all reach the masters and the source, but not each other.
 
 use anyhow::{Context, Result, ensure};
+use mooncake_api_client::JobFilter;
 use mooncake_testbed::{
     Model, Testbed, TestbedOptions,
     model::final_directories,
     testbed::{Rule, client_host},
 };
 use mooncake_testing::eventually;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::{fs, os::unix::fs::PermissionsExt};
 
 const BYTES: u64 = 8 << 20;
@@ -105,8 +106,14 @@ impl Site {
         Ok((self.bed.source()?.bytes_served() + BYTES / 2) / BYTES)
     }
 
-    async fn jobs(&mut self) -> Result<Value> {
-        self.bed.cluster.get("/api/v1/model-distribution/jobs").await
+    /// Waits until the list of jobs has this text in any field.
+    async fn wait_for_jobs_to_mention(&self, text: &str) -> Result<()> {
+        let api = self.bed.cluster.api()?;
+        eventually(&format!("a job mentions {text:?}"), async || {
+            let jobs = api.jobs(&JobFilter::default(), u32::MAX).await?;
+            Ok(json!(jobs).to_string().contains(text))
+        })
+        .await
     }
 }
 
@@ -163,10 +170,7 @@ async fn brief_partition_between_nodes_causes_no_second_download_from_the_source
     let mut site = Site::start(2, "60s").await?;
     site.split(1)?;
     site.create_pin().await?;
-    eventually("a target waits for its peer", async || {
-        Ok(site.jobs().await?.to_string().contains("peer_connection"))
-    })
-    .await?;
+    site.wait_for_jobs_to_mention("peer_connection").await?;
     site.bed.network.heal()?;
     site.wait_for_all_links().await?;
     assert_eq!(site.downloads()?, 1);
@@ -181,14 +185,8 @@ async fn push_reports_an_unreachable_network_and_completes_once_there_is_a_route
     let (directory, seed) = (site.model.directory.display(), &site.bed.cluster.nodes[0]);
     site.ok(&format!("push {directory} --pin=chat --all --seed={seed}"))
         .await?;
-    eventually("the reason names the push", async || {
-        Ok(site
-            .jobs()
-            .await?
-            .to_string()
-            .contains("a pushed version has no source"))
-    })
-    .await?;
+    site.wait_for_jobs_to_mention("a pushed version has no source")
+        .await?;
     site.bed.network.heal()?;
     site.wait_for_all_links().await?;
     site.bed.finish();

@@ -2,6 +2,7 @@
 
 use crate::LONG;
 use anyhow::{Context, Result};
+use mooncake_api_client::JobFilter;
 use mooncake_testbed::{Cluster, ClusterOptions, HttpSource, Model, process::binary_path};
 use mooncake_testing::eventually;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -64,11 +65,13 @@ async fn drill_avoids_busy_nodes_and_spares_the_leader_if_its_job_cannot_start()
         "{entries}"
     );
 
-    for (query, count) in [("", 1), ("?model_id=mooncake-drill/probe", 2)] {
-        let list = cluster
-            .get(&format!("/api/v1/model-distribution/jobs{query}"))
-            .await?;
-        assert_eq!(list["jobs"].as_array().map(Vec::len), Some(count), "{list}");
+    for (model_id, count) in [(None, 1), (Some("mooncake-drill/probe".into()), 2)] {
+        let filter = JobFilter {
+            model_id,
+            ..Default::default()
+        };
+        let jobs = cluster.api()?.jobs(&filter, u32::MAX).await?.jobs;
+        assert_eq!(jobs.len(), count, "{jobs:?}");
     }
     Ok(())
 }

@@ -3,12 +3,12 @@
 use super::BLOCK_BYTES;
 use crate::LONG;
 use anyhow::{Context, Result};
+use mooncake_proto::ids::NodeId;
 use mooncake_testbed::{
     Model, Nemesis, Testbed, TestbedOptions,
     model::{final_directories, journaled_blocks},
 };
 use mooncake_testing::eventually;
-use serde_json::Value;
 
 /// The offset at which the source pauses until a test releases it. It is a block boundary in the file of 16 MiB.
 const HELD: u64 = 12 << 20;
@@ -93,9 +93,9 @@ impl Transfer {
         placement["attempt"].as_u64().context("attempt")
     }
 
-    async fn node(&mut self, node: usize) -> Result<Value> {
-        let id = self.bed.cluster.nodes[node].clone();
-        self.bed.cluster.get(&format!("/api/v1/nodes/{id}")).await
+    async fn incarnation(&self, node: usize) -> Result<u64> {
+        let id = NodeId(self.bed.cluster.nodes[node].clone());
+        Ok(self.bed.cluster.api()?.node(&id).await?.incarnation)
     }
 }
 
@@ -117,16 +117,12 @@ async fn frozen_client_is_marked_suspected_and_resumes_its_transfer_without_refe
     let mut t = Transfer::new("frozen").await?;
     t.begin().await?;
     t.arrived(2 << 20).await?;
-    let (before, attempt) = (t.node(1).await?, t.attempt(1).await?);
+    let (before, attempt) = (t.incarnation(1).await?, t.attempt(1).await?);
     let fault = Nemesis::FreezeClient(1).inject(&mut t.bed).await?;
     t.bed.cluster.wait_node_status(1, "suspected").await?;
     fault.heal(&mut t.bed).await?;
     t.bed.cluster.wait_node_up(1).await?;
-    assert_eq!(
-        t.node(1).await?["incarnation"],
-        before["incarnation"],
-        "the same life"
-    );
+    assert_eq!(t.incarnation(1).await?, before, "the client has not restarted");
     t.go_on()?;
     let id = t.model.id.clone();
     t.bed.cluster.wait_ended(&id, LONG).await?;

@@ -1,6 +1,6 @@
 //! Cluster time follows a majority of the masters' clocks, and no single one.
 
-use super::{calm, leader_among, write};
+use super::{calm, created_at, leader_among, write};
 use anyhow::{Context, Result, ensure};
 use mooncake_proto::time::rfc3339;
 use mooncake_testbed::{Testbed, TestbedOptions, testbed::master_host};
@@ -42,14 +42,11 @@ async fn transfer(bed: &mut Testbed, to: usize) -> Result<()> {
 async fn expect_date(bed: &mut Testbed, id: &str, offset_s: i64) -> Result<()> {
     let leader = bed.cluster.leader().await?;
     assert_eq!(write(bed, leader, id).await?, 201);
-    let list = bed.cluster.get("/api/v1/model-distribution/jobs").await?;
-    let mut jobs = list["jobs"].as_array().context("jobs")?.iter();
-    let job = jobs.find(|job| job["job_id"] == id).context("the new job")?;
-    let created = job["created_at"].as_str().context("created_at")?;
+    let created = created_at(bed, id).await?;
     let expected_s = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() as i64 + offset_s;
     let [from, to] = [-TOLERANCE_S, TOLERANCE_S].map(|s| rfc3339((expected_s + s) as u64 * 1000));
     ensure!(
-        (from.as_str()..to.as_str()).contains(&created),
+        from <= created && created < to,
         "job {id} is dated {created}, expected {from} to {to}"
     );
     Ok(())

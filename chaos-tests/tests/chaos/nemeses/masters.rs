@@ -1,10 +1,9 @@
 //! Masters that die, freeze, restart, or whose wall clocks jump.
 
-use super::{calm, leader_among, masters_only, post_job, probe, term, view, whole, write};
+use super::{calm, created_at, leader_among, masters_only, post_job, probe, term, view, whole, write};
 use crate::LONG;
 use anyhow::{Context, Result};
 use mooncake_testbed::{Nemesis, Testbed, Who};
-use serde_json::Value;
 
 #[tokio::test]
 async fn cluster_recovers_from_killing_the_leader_a_follower_a_majority_or_all() -> Result<()> {
@@ -99,14 +98,6 @@ async fn a_rolling_restart_replaces_every_process_and_loses_nothing() -> Result<
     Ok(())
 }
 
-/// Returns the job's creation time, as the masters have recorded it.
-async fn created(bed: &mut Testbed, id: &str) -> Result<String> {
-    let list: Value = bed.cluster.get("/api/v1/model-distribution/jobs").await?;
-    let jobs = list["jobs"].as_array().context("jobs")?;
-    let job = jobs.iter().find(|j| j["job_id"] == id).context("it is listed")?;
-    Ok(job["created_at"].as_str().context("created_at")?.to_owned())
-}
-
 /// Converts a timestamp such as `2026-11-29T19:46:54.075Z` to minutes since 0000-03-01.
 fn minutes(stamp: &str) -> Result<i64> {
     let part = |from: usize, to: usize| -> Result<i64> { Ok(stamp.get(from..to).context("short")?.parse()?) };
@@ -131,7 +122,7 @@ async fn next_leader_adopts_a_forward_clock_jump_and_cluster_time_never_goes_bac
     let before = whole(&mut bed).await?;
     let leader = bed.cluster.leader().await?;
     assert_eq!(write(&bed, leader, "clock-0").await?, 201);
-    let start = minutes(&created(&mut bed, "clock-0").await?)?;
+    let start = minutes(&created_at(&bed, "clock-0").await?)?;
 
     // Move every clock an hour ahead. That causes no election, and only the next leader picks up the new time.
     let fault = Nemesis::ClockJump(Who::All, 3600).inject(&mut bed).await?;
@@ -142,7 +133,7 @@ async fn next_leader_adopts_a_forward_clock_jump_and_cluster_time_never_goes_bac
     let after = whole(&mut bed).await?;
     assert!(after > before);
     assert_eq!(write(&bed, second, "clock-1").await?, 201);
-    let ahead = minutes(&created(&mut bed, "clock-1").await?)?;
+    let ahead = minutes(&created_at(&bed, "clock-1").await?)?;
     assert!(
         (59..62).contains(&(ahead - start)),
         "{start} {ahead}: the new leader read the jump"
@@ -156,7 +147,7 @@ async fn next_leader_adopts_a_forward_clock_jump_and_cluster_time_never_goes_bac
     let rest: Vec<usize> = (0..3).filter(|&i| i != second).collect();
     let third = leader_among(&bed, &rest).await?;
     assert_eq!(write(&bed, third, "clock-2").await?, 201);
-    let back = minutes(&created(&mut bed, "clock-2").await?)?;
+    let back = minutes(&created_at(&bed, "clock-2").await?)?;
     assert!(back >= ahead, "{ahead} {back}: never behind what is in the log");
     fault.heal(&mut bed).await?;
     bed.cluster.masters[second].start()?;

@@ -3,6 +3,7 @@
 
 use super::{leader_among, probe, whole, write};
 use anyhow::Result;
+use mooncake_proto::api::MasterProblemCode;
 use mooncake_testbed::{
     ClusterOptions, Nemesis, Testbed, TestbedOptions, Who,
     cluster::NODE_DOWN,
@@ -224,11 +225,12 @@ async fn leader_resigns_if_its_http_port_is_blocked_and_exits_if_its_data_direct
             .add_rule(&master_host(leader), Rule::RefusePort { from, port: 9003 })?;
     }
     bed.complete_new_job(&models, "blocked", 0).await?;
+    let api = bed.cluster.api()?;
     eventually("the successor names it", async || {
-        Ok(
-            bed.cluster.get("/api/v1/cluster/members").await?["problems"][0]["code"]
-                == "master_http_unreachable",
-        )
+        let problems = api.members().await?.problems;
+        Ok(problems
+            .first()
+            .is_some_and(|it| it.code == MasterProblemCode::MasterHttpUnreachable))
     })
     .await?;
     bed.network.heal()?;

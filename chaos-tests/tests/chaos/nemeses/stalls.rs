@@ -1,10 +1,13 @@
 //! Frozen masters must not mistake their own pause for a failure of the nodes.
 
 use super::whole;
-use anyhow::{Context, Result};
+use anyhow::Result;
+use mooncake_proto::{
+    api::{NodeList, NodeStatus},
+    ids::NodeId,
+};
 use mooncake_testbed::{Nemesis, Testbed, TestbedOptions, Who};
 use mooncake_testing::eventually;
-use serde_json::Value;
 use std::{collections::BTreeMap, time::Duration};
 
 /// The default grace period of a silent node.
@@ -18,22 +21,12 @@ const FREEZE: Duration = Duration::from_secs(7);
 const AFTER: Duration = Duration::from_secs(5);
 
 /// Returns each node's status and `since` time, as master `i` knows them. `since` changes with every change of status.
-async fn nodes(bed: &Testbed, i: usize) -> Result<BTreeMap<String, (String, String)>> {
+async fn nodes(bed: &Testbed, i: usize) -> Result<BTreeMap<NodeId, (NodeStatus, String)>> {
     let url = format!("{}/api/v1/nodes?consistency=stale", bed.cluster.endpoints[i]);
-    let answer: Value = bed
-        .cluster
-        .http
-        .get(url)
-        .send()
-        .await?
-        .error_for_status()?
-        .json()
-        .await?;
-    let text = |v: &Value| v.as_str().unwrap_or_default().to_owned();
-    let nodes = answer["nodes"].as_array().context("nodes")?;
+    let response = bed.cluster.http.get(url).send().await?.error_for_status()?;
+    let nodes = response.json::<NodeList>().await?.nodes.into_iter();
     Ok(nodes
-        .iter()
-        .map(|n| (text(&n["node_id"]), (text(&n["status"]), text(&n["since"]))))
+        .map(|node| (node.node_id, (node.status, node.since)))
         .collect())
 }
 
@@ -51,7 +44,7 @@ async fn bed(master_args: Vec<String>) -> Result<Testbed> {
 async fn says_nothing(bed: &mut Testbed, who: Who, freeze: Duration) -> Result<()> {
     whole(bed).await?;
     let before = nodes(bed, 0).await?;
-    assert!(before.len() == 3 && before.values().all(|(status, _)| status == "up"));
+    assert!(before.len() == 3 && before.values().all(|(status, _)| *status == NodeStatus::Up));
     let fault = Nemesis::Freeze(who).inject(bed).await?;
     tokio::time::sleep(freeze).await;
     fault.heal(bed).await?;
