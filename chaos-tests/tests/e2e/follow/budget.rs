@@ -2,9 +2,7 @@
 //! permission to reload), and what operators are shown.
 
 use super::{order::Engines, rollouts::begin_loads, *};
-
-/// How long a test waits to see that a rollout does not reload an engine.
-const QUIET: Duration = Duration::from_secs(3);
+use mooncake_proto::api::EngineStatus;
 
 impl Engines {
     fn reloaded(&self) -> usize {
@@ -19,6 +17,47 @@ impl Engines {
             .for_each(|mock| mock.lock().unhealthy_with = Some(bad.clone()));
         self.fleet.ok("pin promote chat").await?;
         Ok(bad)
+    }
+
+    /// Waits until `count` engines have asked for a turn to load the version in `directory`, and the leader has decided
+    /// on their requests.
+    ///
+    /// The leader records nothing when it leaves an engine waiting. But it decides for all pins in one round, so a turn
+    /// that it grants for another pin shows that it has considered every earlier report.
+    async fn until_leader_has_decided(&self, count: u64, directory: &str) -> Result<()> {
+        let (fleet, api) = (&self.fleet, self.fleet.cluster.api()?);
+        eventually("the leader knows that the engines wait for a turn", async || {
+            let groups = api.pin("chat").await?.engines;
+            let waiting = groups.iter().filter(|group| {
+                group.detail.contains("waiting for its turn")
+                    && group
+                        .wanted
+                        .as_ref()
+                        .is_some_and(|it| directory.contains(&it.revision))
+            });
+            Ok(waiting.map(|group| group.count).sum::<u64>() == count)
+        })
+        .await?;
+
+        let push = async |flags: &str| {
+            let dir = fleet.checkpoint("other", &Weights::synthetic(BYTES))?;
+            fleet
+                .ok(&format!("push {dir} --pin=other --all --watch {flags}"))
+                .await
+        };
+        push("--max-reloading=1").await?;
+        let node = format!("--node={}", fleet.cluster.client_endpoints[0]);
+        let _follow = fleet.background(
+            "other",
+            &["follow", "other", &node, "--exec=true", "--min-healthy=0s"],
+        )?;
+        // An engine needs a turn only if it already has a version.
+        eventually("the other pin's engine has its first version", async || {
+            let groups = api.pin("other").await?.engines;
+            Ok(groups.iter().any(|group| group.status == EngineStatus::Loaded))
+        })
+        .await?;
+        push("--until-loaded").await.map(drop)
     }
 }
 
@@ -79,8 +118,8 @@ async fn a_turn_outlasts_a_switch_until_min_healthy_but_not_a_rollback() -> Resu
     fleet.prints("pin get chat", "\ngood ").await?;
     let first = fleet.next_version(BYTES, "").await?;
     fleet.prints("pin get chat", "keeping its turn").await?;
-    fleet.next_version(BYTES, "").await?;
-    tokio::time::sleep(QUIET).await;
+    let second = fleet.next_version(BYTES, "").await?;
+    engines.until_leader_has_decided(1, &second).await?;
     assert_eq!(
         (engines.reloaded(), engines.count(|it| it.weights == first)),
         (1, 1)
@@ -105,19 +144,25 @@ async fn a_turn_outlasts_a_killed_follow_until_min_healthy() -> Result<()> {
     for (dies_in_the_load, switches) in [(false, false), (false, true), (true, false)] {
         let mut engines = Engines::start_with(1, 2, "1", &["--min-healthy=1h"]).await?;
         engines.block_loads(dies_in_the_load);
-        engines.fleet.next_version(BYTES, "").await?;
+        let mut latest = engines.fleet.next_version(BYTES, "").await?;
         let victim = begin_loads(&engines.mocks, 1).await?[0];
         if !dies_in_the_load {
             engines.fleet.prints("pin get chat", "keeping its turn").await?;
         }
         if switches {
-            engines.fleet.next_version(BYTES, "").await?;
+            latest = engines.fleet.next_version(BYTES, "").await?;
         }
         engines.followers[victim].kill();
+        let logged = engines.followers[victim].log().len();
         engines.block_loads(false);
         engines.followers[victim].start()?;
+        // Read the log first, because the pin may still show the report of the `follow` that was killed.
+        eventually("the new `follow` has taken over the turn", async || {
+            Ok(engines.followers[victim].log()[logged..].contains("keeping its turn"))
+        })
+        .await?;
         engines.fleet.prints("pin get chat", "keeping its turn").await?;
-        tokio::time::sleep(QUIET).await;
+        engines.until_leader_has_decided(1, &latest).await?;
         assert_eq!(engines.reloaded(), 1);
         assert!(dies_in_the_load || engines.mocks[victim].lock().loads.len() == 1);
         engines.followers[victim].terminate(JOB).await?;
@@ -129,12 +174,12 @@ async fn a_turn_outlasts_a_killed_follow_until_min_healthy() -> Result<()> {
 #[tokio::test]
 async fn engine_occupies_its_reload_slot_until_it_passes_its_health_check() -> Result<()> {
     let engines = Engines::start(1, 3, "1").await?;
-    engines.wedge().await?;
+    let bad = engines.wedge().await?;
     engines
         .fleet
         .prints("pin get chat", "it fails its health check")
         .await?;
-    tokio::time::sleep(QUIET).await;
+    engines.until_leader_has_decided(2, &bad).await?;
     assert_eq!(engines.reloaded(), 1);
     engines.fleet.prints("pin list", "2/3 serving").await?;
     // The engine was only busy, and now passes its health check.
