@@ -1,19 +1,19 @@
-//! Counts what happened in the [pool](crate::workload::Pool).
+//! Counts the operations and evictions on the soak test's [pool](crate::workload::Pool) of nodes that hold pins.
 
 use crate::{checks::Evidence, history::PoolOperation};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// One round's counts.
+/// The pool's counts for one round of the soak test.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct PoolReport {
     /// The number of finished operations, by kind.
     pub operations: BTreeMap<PoolOperation, u64>,
-    /// Times that the copies of a protected model were hashed.
+    /// The number of times that the copies of a protected model were hashed.
     pub audits: u64,
-    /// Evictions in the replayed log that relied on another copy.
+    /// The number of evictions in the replayed log that were allowed because another node had a copy.
     pub evictions: u64,
-    /// Evictions in the replayed log of versions that had fallen out of a pin.
+    /// The number of evictions in the replayed log of versions that a pin no longer keeps.
     pub expendable_evictions: u64,
 }
 
@@ -32,7 +32,7 @@ impl PoolReport {
         }
     }
 
-    /// The rows of a report: a name, the sum over all rounds, and whether it is counted in the log.
+    /// Returns the report's rows: a name, the sum over all rounds, and whether the count comes from the Raft log.
     pub(super) fn totals(rounds: &[&Self]) -> Vec<(&'static str, u64, bool)> {
         let sum = |of: &dyn Fn(&Self) -> u64| rounds.iter().map(|round| of(round)).sum();
         let count = |operation| sum(&|r| r.operations.get(&operation).copied().unwrap_or(0));

@@ -14,7 +14,7 @@ use std::{collections::BTreeMap, fmt::Write};
 /// Upper bounds of the histogram's bars, in milliseconds.
 const BARS_MS: [u64; 8] = [100, 200, 300, 500, 1000, 2000, 5000, u64::MAX];
 
-/// The detail of the healing event of a fault that had no effect.
+/// The `detail` text of the event that records a fault's healing, if that fault had no effect.
 pub(super) const MET_NOTHING: &str = "met nothing";
 
 /// The results of one round.
@@ -571,7 +571,7 @@ mod tests {
     }
 
     #[test]
-    fn soak_passes_only_if_it_ran_rounds_exercised_stale_reports_and_had_no_errors() {
+    fn soak_fails_without_rounds_without_stale_reports_or_after_an_error() {
         assert!(!Report::default().is_good());
         let mut report = Report {
             rounds: vec![

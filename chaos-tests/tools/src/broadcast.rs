@@ -49,7 +49,7 @@ use std::{
 
 /// The maximum size of the plain stream, which is enough to measure the rate.
 const MOST_PLAIN_BYTES: u64 = 256 << 20;
-/// A tool times out after this many times the duration of a star (the seed serves each node in turn), plus [`SPARE`].
+/// A tool times out after this many times what the seed would need to serve each node in turn, plus [`SPARE`].
 const PATIENCE: u32 = 3;
 const SPARE: Duration = Duration::from_secs(120);
 

@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn each_missed_target_is_reported() {
+    fn slowdown_duplicate_bytes_elections_and_runs_without_kills_each_miss_a_target() {
         let results = |at_rest, killed| Results {
             at_rest: vec![at_rest],
             killed: vec![killed],

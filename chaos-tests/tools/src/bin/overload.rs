@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn each_phase_is_checked_against_its_own_criteria() {
+    fn offered_phase_limits_unsent_writes_and_beyond_phase_requires_refused_writes() {
         let missed = |phase, outcome: &Outcome| {
             // The test data has no heartbeats, so ignore the first phase's heartbeat check.
             let mut missed = broken(phase, load(), outcome);

@@ -1,4 +1,4 @@
-//! Random faults for a long time, judged by every checker. See `mooncake_chaos::soak`.
+//! The soak test: injects random faults for a long time, and runs every checker. See `mooncake_chaos::soak`.
 
 use anyhow::{Context, Result};
 use clap::Parser;

@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn each_disturbed_round_follows_an_undisturbed_round() {
+    fn round_that_kills_or_adds_a_target_follows_a_round_without_faults() {
         let disturbed = Setup {
             followers: vec![8],
             chunks: vec![4 << 20],
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_targets_are_last_and_cannot_be_all_targets() {
+    fn slow_links_go_to_the_last_targets_and_at_least_one_target_keeps_the_normal_rate() {
         let slow = Slow {
             followers: 2,
             link_bits_per_s: 50_000_000,

@@ -706,7 +706,7 @@ mod tests {
     }
 
     #[test]
-    fn disturbed_run_may_take_at_most_5_percent_longer_than_undisturbed() {
+    fn killing_a_target_may_slow_the_others_by_at_most_5_percent() {
         let calm = measured(Subject::Mooncake, 8, 1.0);
         let fine = [calm.clone(), measured(Subject::Disturbed, 8, 1.04)];
         assert!(broken(|s| s.kill = true, &fine).is_empty());

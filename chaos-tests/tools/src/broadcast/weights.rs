@@ -35,7 +35,7 @@ pub struct WeightsArgs {
 pub struct Work {
     /// Names and sizes of the model's files.
     pub layout: Vec<(String, u64)>,
-    /// The directory of the base.
+    /// The directory of the base version, which the nodes have before the run.
     pub base: Option<PathBuf>,
     /// The number of targets that lack the base version. They are the last ones.
     pub without_base: usize,

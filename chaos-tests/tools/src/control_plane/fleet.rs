@@ -100,7 +100,7 @@ pub struct Phase {
     pub leader_cores: f64,
     /// The frames per second from all nodes together.
     pub up_per_s: f64,
-    /// Frames to nodes per second.
+    /// The frames per second from the leader to all nodes together.
     pub down_per_s: f64,
     /// The heartbeat round-trip times in milliseconds: p50, p99 and maximum.
     pub heartbeat_ms: [f64; 3],

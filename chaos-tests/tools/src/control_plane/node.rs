@@ -39,9 +39,9 @@ pub(super) const FREE_BYTES: u64 = 1 << 46;
 /// The counters that all nodes of a fleet share.
 #[derive(Default)]
 pub struct Counts {
-    /// Frames sent.
+    /// The number of frames that the nodes have sent to the leader.
     pub(super) up: AtomicU64,
-    /// Frames received.
+    /// The number of frames that the nodes have received from the leader.
     pub(super) down: AtomicU64,
     /// The number of pin links by revision, summed over each node's latest policy.
     pub(super) links: Mutex<BTreeMap<String, usize>>,

@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn each_missed_target_is_reported() {
+    fn failed_requests_idle_cpu_log_entries_lost_sessions_and_elections_each_miss_a_target() {
         let mut report = report();
         assert!(report.broken().is_empty());
         let mut fleet = fleet::Measured {

@@ -418,7 +418,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn encoded_bodies_differ_only_in_job_id() {
+    fn create_request_bodies_differ_only_in_job_id() {
         let create = Create::new(&json!({"job_id": "first", "model": {"a": 1}}));
         for id in ["job-1", "job-2"] {
             let body: Value = serde_json::from_str(&create.body(id)).unwrap();

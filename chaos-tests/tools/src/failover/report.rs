@@ -544,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn each_missed_target_is_reported_except_for_baselines() {
+    fn slow_failovers_and_failed_writes_miss_targets_for_mooncake_but_not_for_etcd() {
         let mut good = report(true);
         killed(&mut good, "a", 100, 150, 700);
         good.cost(HandOver::Stop, cost(&[], 100));

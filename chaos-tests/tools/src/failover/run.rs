@@ -24,7 +24,7 @@ const LOAD_BEFORE: Duration = Duration::from_secs(1);
 /// The fault and the writes last this long after the first acknowledgement. A leader that returned within the 1 s timeout of a
 /// health check would count as slow, which turns off early elections for the next samples.
 const LOAD_AFTER: Duration = Duration::from_millis(1200);
-/// A blocked log is watched for this long.
+/// The leader's logging stays blocked for this long, while the pauses between writes are measured.
 const BLOCKED_FOR: Duration = Duration::from_secs(2);
 /// After the first acknowledged write, new jobs are started at this interval until one completes.
 const JOB_EVERY: Duration = Duration::from_millis(100);
@@ -40,7 +40,7 @@ pub struct Counts {
     pub silences: usize,
 }
 
-/// Which fault comes in which round.
+/// The schedule of a run, which assigns one fault to each round.
 #[derive(Clone, Debug)]
 pub struct Plan {
     rounds: Vec<Event>,

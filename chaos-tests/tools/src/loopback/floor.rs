@@ -198,7 +198,8 @@ fn take(order: &Order, mut connection: TcpStream, file: &File, direct: Option<&F
     Ok(())
 }
 
-/// Does the work of the nodes' cipher, in place. With a fixed key and nonce, a second call restores the bytes.
+/// Encrypts the block in place, at the same CPU cost as the nodes' TLS. The key and nonce are fixed, so a second call
+/// decrypts it.
 fn apply_cipher(block: &mut [u8]) {
     let key = LessSafeKey::new(UnboundKey::new(&AES_128_GCM, &[0; 16]).expect("16 bytes"));
     let tag = key.seal_in_place_separate_tag(Nonce::assume_unique_for_key([0; 12]), Aad::empty(), block);
@@ -256,7 +257,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     #[test]
-    fn streams_carry_every_block_once() {
+    fn each_block_is_assigned_to_exactly_one_stream() {
         for (size, streams) in [(1, 1), (10, 3), (1000, 2), (1024, 4)] {
             let order = Order {
                 receives: true,

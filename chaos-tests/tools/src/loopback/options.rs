@@ -18,9 +18,9 @@ pub struct Options {
     pub baseline: Option<PathBuf>,
     /// The limit on the reads and on the writes of the receiver's disk.
     pub disk_bytes_per_s: Option<u64>,
-    /// Added to each write of [`Subject::Delayed`].
+    /// The delay that is added to each write of [`Subject::Delayed`].
     pub write_delay: Duration,
-    /// Added to each sync of [`Subject::Delayed`].
+    /// The delay that is added to each sync of [`Subject::Delayed`].
     pub sync_delay: Duration,
 }
 

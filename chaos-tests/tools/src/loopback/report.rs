@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn report_compares_mooncake_medians_with_floor_medians() {
+    fn report_compares_mooncake_medians_with_those_of_the_minimal_receiver() {
         let good = (sample(2.0, 1.0), sample(2.2, 1.8));
         let outlier = (sample(2.0, 1.0), sample(9.0, 9.0));
         let all = report(&[good, outlier, good]);
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn each_chunk_size_is_checked_separately() {
+    fn slow_transfer_misses_the_throughput_target_only_for_its_own_chunk_size() {
         let mut all = report(&[(sample(2.0, 1.0), sample(2.0, 1.0))]);
         all.setup.chunks.push(1 << 30);
         let large = Subject::Product { chunk_bytes: 1 << 30 };

@@ -1,4 +1,4 @@
-//! The product's transfer over TLS.
+//! Sets up TLS for the loopback benchmark's encrypted transfer.
 
 use crate::{
     process::{Process, binary_path},

@@ -40,8 +40,8 @@ struct Turn {
     ticket: u64,
     version: String,
     began: Duration,
-    /// The turn has not ended: the engine has not been healthy since the verdict, and has not stopped in a way that
-    /// abandons the turn.
+    /// The turn has not ended: the engine has not been healthy since its reload succeeded or failed, and has not
+    /// stopped in a way that abandons the turn.
     is_open: bool,
     /// The load is still running, and is not overdue.
     is_loading: bool,
@@ -361,7 +361,7 @@ impl Pair<'_> {
     /// Whether a failure of `other` should have prevented `turn` (rules 3 and 4).
     fn stops(&self) -> bool {
         let (decisions, version) = (self.decisions, &self.turn.version);
-        // If the leader has closed the turn, it has read the engine's verdict and so knows of the failure.
+        // If the leader has closed the turn, it has read the reload's result and so knows of the failure.
         let is_known =
             |(since, was_open)| (was_open && self.has_happened(self.grant.closed)) || self.is_watched(since);
         self.other.failed.is_some_and(is_known)

@@ -175,7 +175,7 @@ impl Cluster {
             .map_err(anyhow::Error::msg)
     }
 
-    /// Runs the cluster until the auditor has finished these requests.
+    /// Sends these requests from the host [`AUDITOR`], and runs the cluster until they have finished.
     pub fn audit<T: Send + 'static>(&mut self, requests: impl Future<Output = T> + Send + 'static) -> T {
         let (sender, result) = std::sync::mpsc::channel();
         self.spawn(AUDITOR, async move {

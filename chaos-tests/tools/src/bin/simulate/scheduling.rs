@@ -20,7 +20,7 @@ use std::{
     time::Duration,
 };
 
-/// The hosts of sources that may not deliver soon, each with the deadline of its jobs in seconds, or 0.
+/// The host names of the slow or failing sources, each with the deadline of its jobs in seconds (0 for no deadline).
 pub const UNRELIABLE: [(&str, u64); 5] = [
     ("expired", 3),
     ("flaky", 3),
@@ -212,7 +212,8 @@ impl Auditor {
         }
     }
 
-    /// What the leader should correct now, as pairs of a check and a description. `leader_age` is the time since the election.
+    /// Returns the scheduling problems that the leader should correct now, each as a check's name and a description.
+    /// `leader_age` is the time since the election.
     pub fn overdue(&self, leader_age: Duration) -> BTreeSet<(&'static str, String)> {
         let (state, nodes, mut overdue) = (&self.state, NODES.lock(), BTreeSet::new());
         // The wait reason that the current attempt last reported.

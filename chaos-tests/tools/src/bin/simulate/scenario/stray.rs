@@ -24,7 +24,7 @@ pub(super) fn run(scenario: &mut Scenario) -> Result<()> {
     };
     others.retain(|host| *host != copy);
 
-    // Cut the copy off from the other masters. If its first search found the working cluster, it would never serve.
+    // Cut the copy off from the other masters, because it would never serve if it found the working cluster at startup.
     let stranded = (copy == member && scenario.rng.random_bool(0.3)).then_some(*NODES.start());
     let zone = Vec::from_iter(stranded.into_iter().chain([copy]));
     let mut outside = others.clone();
