@@ -23,7 +23,7 @@ pub use handover::{Cost, HandOver, hand_over};
 pub use mooncake::{Answer, Mooncake, Write};
 pub use mooncake_testbed::cluster::term;
 pub use overload::{Heartbeats, Load, Outcome, overload};
-pub use report::{Report, Verdict};
+pub use report::Report;
 pub use run::{Counts, Plan, run, run_events};
 
 use crate::{

@@ -1,10 +1,17 @@
-//! Helpers that all benchmarks share: tables, statistics, the machine's description, and exit handling.
+//! What all benchmarks share: measurements with targets, their output, statistics, and exit handling.
+//!
+//! A benchmark turns its samples into [`Row`]s of [`Measurement`]s. A [`Summary`] prints those, and says whether all
+//! [`Target`]s were met.
 
+mod measurement;
+mod summary;
+
+pub use measurement::{Measurement, Target};
 pub use mooncake_testing::benchmark::{exit_code, percentile};
+pub use summary::{Row, Start, Summary};
 
 use crate::testbed::run::before_removal;
-use comfy_table::{Cell, CellAlignment, Table, presets};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Calls `print` when SIGINT or SIGTERM ends the program, to show the results so far. See [`before_removal`].
 pub fn print_if_interrupted(print: impl FnOnce() + Send + 'static) {
@@ -12,29 +19,6 @@ pub fn print_if_interrupted(print: impl FnOnce() + Send + 'static) {
         eprintln!("interrupted: this is what was measured so far");
         print();
     });
-}
-
-/// A line with the machine's core count, its load average before and after the run, and the run's duration.
-pub fn machine_line(load_before: f64, began: Instant) -> String {
-    format!(
-        "{} cores; load average {load_before:.2} before, {:.2} after; the run took {} s.\n",
-        cores(),
-        load_average(),
-        began.elapsed().as_secs()
-    )
-}
-
-/// An empty table with this header.
-pub fn table(header: &[&str]) -> Table {
-    let mut table = Table::new();
-    table.load_style(presets::UTF8_FULL_CONDENSED);
-    table.set_header(header);
-    table
-}
-
-/// A right-aligned table cell, for a number.
-pub fn right(number: impl Into<String>) -> Cell {
-    Cell::new(number.into()).set_alignment(CellAlignment::Right)
 }
 
 /// Formats a size in the largest binary unit that divides it exactly.
@@ -52,24 +36,28 @@ pub fn ms(at: Duration) -> f64 {
     at.as_micros() as f64 / 1000.0
 }
 
+/// Converts bytes to mebibytes.
+pub fn mib(bytes: u64) -> f64 {
+    bytes as f64 / f64::from(1 << 20)
+}
+
 /// Cores that this program may use.
 pub fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
 /// The load average of the last minute, or 0 if it cannot be read.
-pub fn load_average() -> f64 {
+fn load_average() -> f64 {
     let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let first = text.split(' ').next().unwrap_or_default();
     first.parse().unwrap_or(0.0)
 }
 
-/// Returns the median (the lower middle value for an even count) and the maximum, or `None` if there are no values.
-pub fn median_and_worst(values: impl IntoIterator<Item = f64>) -> Option<(f64, f64)> {
+/// Returns the median (the lower middle value for an even count), or `None` if there are no values.
+pub fn median(values: impl IntoIterator<Item = f64>) -> Option<f64> {
     let mut sorted: Vec<f64> = values.into_iter().collect();
     sorted.sort_by(f64::total_cmp);
-    let worst = *sorted.last()?;
-    Some((percentile(&sorted, 0.5), worst))
+    (!sorted.is_empty()).then(|| percentile(&sorted, 0.5))
 }
 
 #[cfg(test)]
@@ -91,10 +79,9 @@ mod tests {
     }
 
     #[test]
-    fn median_and_worst_returns_the_lower_median_and_the_maximum() {
-        assert_eq!(median_and_worst([]), None);
-        assert_eq!(median_and_worst([3.0]), Some((3.0, 3.0)));
-        assert_eq!(median_and_worst([3.0, 1.0]), Some((1.0, 3.0)));
-        assert_eq!(median_and_worst([5.0, 1.0, 2.0]), Some((2.0, 5.0)));
+    fn median_of_an_even_count_is_the_lower_middle_value() {
+        assert_eq!(median([]), None);
+        assert_eq!(median([3.0, 1.0]), Some(1.0));
+        assert_eq!(median([5.0, 1.0, 2.0]), Some(2.0));
     }
 }

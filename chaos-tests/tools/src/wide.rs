@@ -8,21 +8,24 @@ mod gauge;
 
 use crate::{
     origin::{BUCKET_URL, Origin, REPOSITORY, Served},
+    report::{Measurement, Row, Summary, Target},
     testbed::{Testbed, TestbedOptions, client_host, thin_disk},
 };
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
 use gauge::{Gauge, Slow};
+use parking_lot::Mutex;
 use serde_json::json;
 use std::{
     fs::{self, File},
     io::Write,
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
 /// The minimum number of concurrent streams for every path.
-pub const TARGET: f64 = 16.0;
+const TARGET: f64 = 16.0;
 const SHARDS: u64 = 30;
 /// The indexes of the node that has the model, the node that gets a second copy, and the node that is emptied after
 /// each measurement.
@@ -68,13 +71,13 @@ pub struct Wide {
     /// Two directories with the shards: one in memory, and one on the disk, whose file timestamps reveal changes.
     directories: [PathBuf; 2],
     file_bytes: u64,
-    report: fn(&str, f64),
+    summary: Arc<Mutex<Summary>>,
     bed: Testbed,
 }
 
 impl Wide {
-    /// Starts the cluster. `report` is later called with each path's name and number of streams.
-    pub async fn start(shard_bytes: u64, report: fn(&str, f64)) -> Result<Self> {
+    /// Starts the cluster. Each path's number of streams is added to `summary` as soon as it is measured.
+    pub async fn start(shard_bytes: u64, summary: Arc<Mutex<Summary>>) -> Result<Self> {
         let flags = [
             "--memory-budget=16GiB",
             "--allow-source=push://",
@@ -115,7 +118,7 @@ impl Wide {
             gauges,
             directories,
             file_bytes,
-            report,
+            summary,
             bed,
         })
     }
@@ -129,7 +132,7 @@ impl Wide {
             ("Codec: cores", " codec_cores="),
         ] {
             let value = log.split_once(field).and_then(|(_, rest)| rest.split(' ').next());
-            (self.report)(
+            self.record(
                 name,
                 value.context("the node has not logged its limits")?.parse()?,
             );
@@ -243,6 +246,13 @@ impl Wide {
         Ok(())
     }
 
+    fn record(&self, path: &str, streams: f64) {
+        eprintln!("measured {path}: {streams:.1}");
+        let streams = Measurement::new("streams", streams).target(Target::AtLeast(TARGET));
+        let row = Row::new("wide").label("path", path).with([streams]);
+        self.summary.lock().rows.push(row);
+    }
+
     async fn measure(
         &self,
         name: &str,
@@ -251,7 +261,7 @@ impl Wide {
         work: impl Future<Output = Result<()>>,
     ) -> Result<()> {
         let streams = self.gauges[node].measure(slow, TARGET, work).await;
-        (self.report)(name, streams.context(name.to_owned())?);
+        self.record(name, streams.context(name.to_owned())?);
         Ok(())
     }
 

@@ -253,14 +253,13 @@ async fn measure(arguments: &Arguments) -> Result<bool> {
         let (report, directory) = (Arc::clone(&report), directory.path().to_owned());
         move || {
             let _ = std::fs::remove_dir_all(directory);
-            print(&report.lock(), json);
+            report.lock().summary().print(json);
         }
     });
     let done = all(setup, &model, memory, arguments.direct_io, &report).await;
-    let report = report.lock();
-    print(&report, json);
+    let holds = report.lock().summary().print(json);
     done?;
-    Ok(report.broken().is_empty())
+    Ok(holds)
 }
 
 async fn all(
@@ -294,11 +293,4 @@ async fn all(
     }
     bar.finish_and_clear();
     Ok(())
-}
-
-fn print(report: &Report, json: bool) {
-    match json {
-        true => report.json_lines().iter().for_each(|line| println!("{line}")),
-        false => print!("{}", report.text()),
-    }
 }

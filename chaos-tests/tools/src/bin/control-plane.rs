@@ -102,14 +102,15 @@ fn measure(arguments: &Arguments) -> Result<bool> {
     let json = arguments.json;
     print_if_interrupted({
         let report = Arc::clone(&report);
-        move || print(&report.lock(), json)
+        move || {
+            report.lock().summary().print(json);
+        }
     });
     let runtime = tokio::runtime::Runtime::new()?;
     let done = runtime.block_on(all(arguments, plan, fleet_plan, &report));
-    let report = report.lock();
-    print(&report, json);
+    let holds = report.lock().summary().print(json);
     done?;
-    Ok(report.broken().is_empty())
+    Ok(holds)
 }
 
 async fn all(
@@ -140,11 +141,4 @@ async fn all(
         }
     }
     Ok(())
-}
-
-fn print(report: &Report, json: bool) {
-    match json {
-        true => report.json_lines().iter().for_each(|line| println!("{line}")),
-        false => print!("{}", report.text()),
-    }
 }

@@ -2,13 +2,12 @@
 
 use anyhow::Result;
 use clap::Parser;
-use comfy_table::Cell;
 use indicatif::{ProgressBar, ProgressStyle};
 use mooncake_chaos::{
     arguments::{parse_duration, parse_size},
     distribution::{Distributed, Setup, distribute, prepare},
     process,
-    report::{exit_code, median_and_worst, print_if_interrupted, right, table},
+    report::{Measurement, Row, Start, Summary, Target, exit_code, median, print_if_interrupted},
     testbed::parse_rate,
 };
 use parking_lot::Mutex;
@@ -68,19 +67,18 @@ async fn measure(arguments: &Arguments) -> Result<bool> {
     };
     let directory = tempfile::Builder::new().prefix("mooncake-model-").tempdir()?;
     let results = Arc::new(Mutex::new(Results::default()));
-    let json = arguments.json;
+    let (start, json) = (Start::now(), arguments.json);
     print_if_interrupted({
         let (results, directory) = (Arc::clone(&results), directory.path().to_owned());
         move || {
             let _ = std::fs::remove_dir_all(directory);
-            print(&results.lock(), &setup, json);
+            results.lock().summary(start, &setup).print(json);
         }
     });
     let done = all(arguments, &setup, directory.path(), &results).await;
-    let results = results.lock();
-    print(&results, &setup, json);
+    let holds = results.lock().summary(start, &setup).print(json);
     done?;
-    Ok(results.missed().is_empty())
+    Ok(holds)
 }
 
 async fn all(
@@ -118,125 +116,64 @@ async fn all(
 }
 
 impl Results {
-    fn runs(&self) -> impl Iterator<Item = &Distributed> {
-        self.at_rest.iter().chain(&self.killed)
+    fn summary(&self, start: Start, setup: &Setup) -> Summary {
+        let parameters = json!({
+            "size_bytes": setup.size_bytes,
+            "clients": setup.clients,
+            "link_bits_per_s": setup.link_bits_per_s,
+        });
+        let mut summary = Summary::new(start, parameters);
+        for (masters, runs) in [("at rest", &self.at_rest), ("leader killed", &self.killed)] {
+            summary
+                .rows
+                .extend(runs.iter().map(|run| run_row(masters, run, setup)));
+        }
+        let bound = Measurement::new("bound_s", setup.bound().as_secs_f64());
+        summary.rows.push(self.comparison().with([bound]));
+        summary.notes.push(
+            "bound: the size divided by the link rate. unreadable: the time for which the job's status could not be \
+             read.\nratio: the median time with leader kills, divided by the median time without."
+                .into(),
+        );
+        summary
     }
 
-    /// The median time with leader kills, divided by the median time without.
-    fn ratio(&self) -> Option<f64> {
-        let median = |runs: &[Distributed]| {
-            let (median, _) = median_and_worst(runs.iter().map(|run| run.took.as_secs_f64()))?;
-            Some(median)
-        };
-        Some(median(&self.killed)? / median(&self.at_rest)?)
-    }
-
-    /// Returns one message for each target that was missed.
-    fn missed(&self) -> Vec<String> {
-        let mut missed = Vec::new();
-        match self.ratio() {
-            Some(ratio) if ratio <= RATIO => {}
-            Some(ratio) => missed.push(format!(
-                "with kills {ratio:.3} times as long, not at most {RATIO}"
-            )),
-            None => missed.push("no pair was finished".into()),
-        }
-        let twice = self.runs().map(Distributed::twice_bytes).sum::<u64>();
-        if twice > 0 {
-            missed.push(format!("{twice} bytes were fetched twice"));
-        }
-        let elections = self.at_rest.iter().map(|run| run.terms).sum::<u64>();
-        if elections > 0 {
-            missed.push(format!("{elections} elections with the masters at rest"));
-        }
-        let never = self.killed.iter().filter(|run| run.kills == 0).count();
-        if never > 0 {
-            missed.push(format!(
-                "in {never} runs with kills the distribution ended before the first: choose a shorter --kill-every or a \
-                 larger --size"
-            ));
-        }
-        missed
+    /// Compares the runs with and without leader kills. This row has all the targets.
+    fn comparison(&self) -> Row {
+        let median_s = |runs: &[Distributed]| median(runs.iter().map(|run| run.took.as_secs_f64()));
+        let medians = median_s(&self.killed).zip(median_s(&self.at_rest));
+        let ratio = medians.map(|(killed, at_rest)| killed / at_rest);
+        let twice: u64 = self
+            .at_rest
+            .iter()
+            .chain(&self.killed)
+            .map(Distributed::twice_bytes)
+            .sum();
+        let elections: u64 = self.at_rest.iter().map(|run| run.terms).sum();
+        let too_short = self.killed.iter().filter(|run| run.kills == 0).count();
+        Row::new("compared").with([
+            Measurement::count("pairs", self.killed.len() as u64),
+            Measurement::new("ratio", ratio).require(Target::AtMost(RATIO)),
+            Measurement::count("fetched_twice_bytes", twice).target(Target::ZERO),
+            Measurement::count("elections_at_rest", elections).target(Target::ZERO),
+            Measurement::count("runs_ended_before_first_kill", too_short as u64)
+                .target(Target::ZERO)
+                .explain(Some("choose a shorter --kill-every or a larger --size")),
+        ])
     }
 }
 
-fn print(results: &Results, setup: &Setup, json: bool) {
-    let kinds = [("at rest", &results.at_rest), ("leader killed", &results.killed)];
-    if json {
-        for (kind, runs) in kinds {
-            for run in runs {
-                let line = json!({
-                    "masters": kind,
-                    "size_bytes": setup.size_bytes,
-                    "clients": setup.clients,
-                    "link_bits_per_s": setup.link_bits_per_s,
-                    "took_s": run.took.as_secs_f64(),
-                    "kills": run.kills,
-                    "terms": run.terms,
-                    "source_again_bytes": run.source_again_bytes,
-                    "refetched_bytes": run.refetched_bytes,
-                    "duplicate_bytes": run.duplicate_bytes,
-                    "longest_unreadable_ms": run.longest_unreadable.as_millis() as u64,
-                });
-                println!("{line}");
-            }
-        }
-        let line = json!({
-            "masters": "compared",
-            "pairs": results.killed.len(),
-            "bound_s": setup.bound().as_secs_f64(),
-            "ratio": results.ratio(),
-            "holds": results.missed().is_empty(),
-            "does_not_hold": results.missed(),
-        });
-        println!("{line}");
-        return;
-    }
-    let mut table = table(&[
-        "masters",
-        "s",
-        "of the bound",
-        "kills",
-        "terms",
-        "source again B",
-        "refetched B",
-        "duplicate B",
-        "unreadable ms",
-    ]);
-    for (kind, runs) in kinds {
-        for run in runs {
-            let took = run.took.as_secs_f64();
-            let numbers = [
-                format!("{took:.2}"),
-                format!("{:.3}", took / setup.bound().as_secs_f64()),
-                run.kills.to_string(),
-                run.terms.to_string(),
-                run.source_again_bytes.to_string(),
-                run.refetched_bytes.to_string(),
-                run.duplicate_bytes.to_string(),
-                run.longest_unreadable.as_millis().to_string(),
-            ];
-            let mut row = vec![Cell::new(kind)];
-            row.extend(numbers.map(right));
-            table.add_row(row);
-        }
-    }
-    println!("{table}");
-    println!(
-        "bound: {:.2} s (size by rate); unreadable: the longest time for which the job's status could not be read",
-        setup.bound().as_secs_f64()
-    );
-    if let Some(ratio) = results.ratio() {
-        println!(
-            "ratio of the medians of {} pairs: {ratio:.3} ({} is wanted); fetched twice: {} bytes (0 is wanted)",
-            results.killed.len(),
-            RATIO,
-            results.runs().map(Distributed::twice_bytes).sum::<u64>()
-        );
-    }
-    for what in results.missed() {
-        println!("DOES NOT HOLD: {what}");
-    }
+fn run_row(masters: &str, run: &Distributed, setup: &Setup) -> Row {
+    Row::new("distribution").label("masters", masters).with([
+        Measurement::new("took_s", run.took.as_secs_f64()),
+        Measurement::new("to_bound", run.took.div_duration_f64(setup.bound())),
+        Measurement::count("kills", run.kills as u64),
+        Measurement::count("terms", run.terms),
+        Measurement::count("source_again_bytes", run.source_again_bytes),
+        Measurement::count("refetched_bytes", run.refetched_bytes),
+        Measurement::count("duplicate_bytes", run.duplicate_bytes),
+        Measurement::count("longest_unreadable_ms", run.longest_unreadable.as_millis() as u64),
+    ])
 }
 
 #[cfg(test)]
@@ -261,20 +198,20 @@ mod tests {
             at_rest: vec![at_rest],
             killed: vec![killed],
         };
-        let missed = |at_rest, killed| results(at_rest, killed).missed();
+        let missed = |at_rest, killed| results(at_rest, killed).comparison().missed();
         assert!(missed(run(10.0, 0, 0), run(10.5, 2, 2)).is_empty());
         let mut twice = run(10.0, 2, 2);
         twice.duplicate_bytes = 1;
         for (at_rest, killed, wanted) in [
-            (run(10.0, 0, 0), run(10.6, 2, 2), "times as long"),
-            (run(10.0, 0, 0), twice, "fetched twice"),
-            (run(10.0, 0, 1), run(10.0, 2, 2), "1 elections"),
+            (run(10.0, 0, 0), run(10.6, 2, 2), "ratio is 1.060"),
+            (run(10.0, 0, 0), twice, "fetched_twice_bytes is 1"),
+            (run(10.0, 0, 1), run(10.0, 2, 2), "elections_at_rest is 1"),
             (run(10.0, 0, 0), run(10.0, 0, 0), "--kill-every"),
         ] {
             let missed = missed(at_rest, killed);
             assert_eq!(missed.len(), 1, "{missed:?}");
             assert!(missed[0].contains(wanted), "{wanted}: {missed:?}");
         }
-        assert_eq!(Results::default().missed().len(), 1);
+        assert_eq!(Results::default().comparison().missed().len(), 1);
     }
 }

@@ -111,7 +111,9 @@ async fn measure(arguments: &Arguments) -> Result<bool> {
     let json = arguments.json;
     print_if_interrupted({
         let report = Arc::clone(&report);
-        move || print(&report.lock(), json)
+        move || {
+            report.lock().summary().print(json);
+        }
     });
     let [hung, rest] = plan.split();
     let mut done = all(arguments, Event::BlockedLog, &rest, hand_overs, &report).await;
@@ -119,13 +121,13 @@ async fn measure(arguments: &Arguments) -> Result<bool> {
         done = all(arguments, Event::HungDisk, &hung, 0, &report).await;
     }
     let report = report.lock();
-    print(&report, json);
+    let holds = report.summary().print(json);
     done?;
     ensure!(
         report.errors().is_empty(),
         "a cluster fell out of the run, see above"
     );
-    Ok(report.verdict().missed.is_empty())
+    Ok(holds)
 }
 
 async fn all(
@@ -177,24 +179,10 @@ async fn all(
         }
     }
     // Keep the logs if the cluster dropped out of the run or missed a target. The samples show where to look in them.
-    if !out
-        && report
-            .lock()
-            .verdict()
-            .missed
-            .iter()
-            .all(|line| line.ends_with("no sample at all"))
-    {
+    if !out && !report.lock().summary().has_bad_value() {
         mooncake.finish();
     }
     Ok(())
-}
-
-fn print(report: &Report, json: bool) {
-    match json {
-        true => report.json_lines().iter().for_each(|line| println!("{line}")),
-        false => print!("{}", report.text()),
-    }
 }
 
 fn bar(count: usize, what: &str) -> Result<ProgressBar> {

@@ -215,7 +215,7 @@ fn measure(arguments: &Arguments) -> Result<bool> {
         let (report, directory) = (Arc::clone(&report), directory.path().to_owned());
         move || {
             let _ = std::fs::remove_dir_all(directory);
-            print(&report.lock(), json);
+            report.lock().summary().print(json);
         }
     });
     // Pre-fault twice the memory needed for one source per chunk size and two copies.
@@ -224,20 +224,15 @@ fn measure(arguments: &Arguments) -> Result<bool> {
     let loopback =
         Loopback::prepare_shards(setup, arguments.files, directory.path(), store)?.with_options(options);
     let done = runtime.block_on(all(arguments.runs, &loopback, &report));
-    let report = report.lock();
-    print(&report, json);
+    let holds = report.lock().summary().print(json);
     done?;
-    Ok(report.broken().is_empty())
+    Ok(holds)
 }
 
 fn measure_thin(arguments: &Arguments) -> Result<bool> {
     let run = thin::measure(arguments.size, arguments.files, arguments.sha256);
-    let report = tokio::runtime::Runtime::new()?.block_on(run)?;
-    match arguments.json {
-        true => println!("{}", serde_json::to_string(&report)?),
-        false => println!("{report}"),
-    }
-    Ok(report.holds())
+    let summary = tokio::runtime::Runtime::new()?.block_on(run)?;
+    Ok(summary.print(arguments.json))
 }
 
 async fn all(runs: usize, loopback: &Loopback, report: &Mutex<Report>) -> Result<()> {
@@ -249,11 +244,4 @@ async fn all(runs: usize, loopback: &Loopback, report: &Mutex<Report>) -> Result
     }
     bar.finish_and_clear();
     Ok(())
-}
-
-fn print(report: &Report, json: bool) {
-    match json {
-        true => report.json_lines().iter().for_each(|line| println!("{line}")),
-        false => print!("{}", report.text()),
-    }
 }

@@ -10,7 +10,11 @@ use mooncake_chaos::{
         overload,
     },
     process,
-    report::exit_code,
+    report::{
+        Measurement, Row, Start, Summary, Target,
+        Target::{AtLeast, AtMost, Exactly},
+        exit_code, mib, ms,
+    },
 };
 use serde_json::json;
 use std::{process::ExitCode, time::Duration};
@@ -50,7 +54,7 @@ struct Arguments {
     /// The core of the generator.
     #[arg(long, default_value_t = 0)]
     core: usize,
-    /// JSON instead of text: one object per phase and line.
+    /// JSON instead of text: two lines per phase, with its load and its results.
     #[arg(long)]
     json: bool,
 }
@@ -112,194 +116,104 @@ fn measure(arguments: &Arguments) -> Result<bool> {
             lasts: Duration::from_secs(seconds),
             core: arguments.core,
         };
+        let parameters = json!({"polls": load.polls, "writes_per_s": writes_per_s, "offered_s": seconds});
+        let mut summary = Summary::new(Start::now(), parameters);
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
         let bar = ProgressBar::new(seconds);
         let outcome = runtime.block_on(overload(load, || bar.inc(1)))?;
         bar.finish_and_clear();
-        let broken = broken(phase, load, &outcome);
-        match arguments.json {
-            true => println!("{}", as_json(phase, load, &outcome, &broken)),
-            false => print(phase, load, &outcome, &broken),
-        }
-        holds &= broken.is_empty();
+        summary.rows.push(row(phase, load, &outcome));
+        summary
+            .notes
+            .push(format!("Writes by status: {:?}", outcome.generated.writes));
+        summary.notes.push(
+            "Heartbeat times are the upper bounds of histogram buckets, and are absent beyond the last one."
+                .into(),
+        );
+        holds &= summary.print(arguments.json);
     }
     Ok(holds)
 }
 
-/// Returns one message for each check that failed.
-fn broken(phase: Phase, load: Load, outcome: &Outcome) -> Vec<String> {
-    let mut broken = Vec::new();
-    let mut check = |holds: bool, what: String| {
-        if !holds {
-            broken.push(what);
-        }
-    };
+/// Returns the measurements of one phase, with their targets.
+fn row(phase: Phase, load: Load, outcome: &Outcome) -> Row {
     let generated = &outcome.generated;
     let (before, after) = outcome.terms;
-    check(
-        before == after,
-        format!("the term went from {before} to {after}: there was an election"),
-    );
-    check(
-        outcome.nodes_lost == 0,
-        format!("nodes were suspected or down {} times", outcome.nodes_lost),
-    );
-    check(
-        generated.without_retry_after == 0,
-        format!("{} refusals had no Retry-After", generated.without_retry_after),
-    );
-    check(
-        generated.polls_held == load.polls,
-        format!("{} of {} polls were held", generated.polls_held, load.polls),
-    );
-    let writes = |status: &str| generated.writes.get(status).copied().unwrap_or(0);
-    let unanswered = writes(UNANSWERED);
-    check(unanswered == 0, format!("{unanswered} writes were not answered"));
-    match phase {
-        Phase::Offered => {
-            check(
-                generated.polls_refused == 0,
-                format!("{} times a poll was refused", generated.polls_refused),
-            );
-            let (not_sent, all) = (writes(NOT_SENT), generated.writes.values().sum::<u64>());
-            check(
-                not_sent as f64 <= all as f64 * NOT_SENT_LIMIT,
-                format!(
-                    "the generator did not send {not_sent} of {all} writes: less was offered than asked for"
-                ),
-            );
-        }
-        Phase::Beyond => check(
-            writes("429") + writes("503") > 0,
-            "no write was refused: offer more (--beyond-per-s)".into(),
-        ),
-    }
-    let strange: Vec<_> = generated
-        .writes
+    let memory = outcome
+        .peak_memory_bytes
         .iter()
-        .filter(|(status, _)| !["201", "429", "503", NOT_SENT, UNANSWERED].contains(&status.as_str()))
-        .collect();
-    check(
-        strange.is_empty(),
-        format!("writes were answered with {strange:?}"),
-    );
-    check(
-        !generated.acknowledged_us.is_empty(),
-        "no write was acknowledged".into(),
-    );
-    for (master, peak) in outcome.peak_memory_bytes.iter().enumerate() {
-        check(
-            *peak <= MEMORY_LIMIT_BYTES,
-            format!("master {}: peak memory {} MiB", master + 1, peak >> 20),
-        );
-    }
-    let (count, due) = (outcome.heartbeats.count(), outcome.heartbeats_due);
-    check(
-        count * 10 >= due * 9,
-        format!("{count} heartbeats were answered, {due} were due"),
-    );
-    let p99 = outcome.heartbeats.at_most(0.99);
-    check(
-        phase == Phase::Beyond || p99.is_some_and(|p99| p99 <= HEARTBEAT_LIMIT),
-        format!("heartbeats: p99 {}", at_most(p99)),
-    );
-    broken
+        .zip(1..)
+        .map(|(bytes, master): (_, u32)| {
+            Measurement::new(format!("master_{master}_peak_mib"), mib(*bytes))
+                .target(AtMost(mib(MEMORY_LIMIT_BYTES)))
+        });
+    Row::new("overload")
+        .label("phase", phase.name())
+        .with(write_measurements(phase, outcome))
+        .with([
+            Measurement::count("without_retry_after", generated.without_retry_after).target(Target::ZERO),
+            Measurement::count("polls_held", generated.polls_held as u64).target(Exactly(load.polls as f64)),
+            Measurement::count("polls_refused", generated.polls_refused)
+                .target((phase == Phase::Offered).then_some(Target::ZERO)),
+            Measurement::count("elections", after.abs_diff(before)).target(Target::ZERO),
+            Measurement::count("nodes_suspected_or_down", outcome.nodes_lost).target(Target::ZERO),
+        ])
+        .with(heartbeat_measurements(phase, outcome))
+        .with([
+            Measurement::count("probe_reads", outcome.reads.len() as u64),
+            Measurement::count("probe_reads_failed", outcome.reads_failed),
+            Measurement::new("p50_probe_read_ms", ms(outcome.read_at(0.5))),
+            Measurement::new("p99_probe_read_ms", ms(outcome.read_at(0.99))),
+            Measurement::count("probe_writes", outcome.writes.len() as u64),
+            Measurement::count("probe_writes_refused", outcome.writes_refused),
+            Measurement::new("p50_probe_write_ms", ms(outcome.write_at(0.5))),
+            Measurement::new("p99_probe_write_ms", ms(outcome.write_at(0.99))),
+        ])
+        .with(memory)
+        .json_only("writes", json!(generated.writes))
+        .json_only("terms", vec![before, after])
 }
 
-fn at_most(bound: Option<Duration>) -> String {
-    bound.map_or("beyond every bucket".into(), |at| {
-        format!("<= {} ms", at.as_millis())
-    })
-}
-
-fn print(phase: Phase, load: Load, outcome: &Outcome, broken: &[String]) {
+fn write_measurements(phase: Phase, outcome: &Outcome) -> [Measurement; 5] {
     let generated = &outcome.generated;
-    println!(
-        "{}: {} long polls, {} writes per second offered for {} s",
-        phase.name(),
-        load.polls,
-        load.writes_per_s,
-        load.lasts.as_secs()
-    );
-    let heartbeat = |p| at_most(outcome.heartbeats.at_most(p));
-    println!("writes by status       {:?}", generated.writes);
-    println!(
-        "long polls             {} of {} held, {} refused",
-        generated.polls_held, load.polls, generated.polls_refused
-    );
-    println!(
-        "heartbeats             {} of {} due; p50 {}, p99 {}, max {}",
-        outcome.heartbeats.count(),
-        outcome.heartbeats_due,
-        heartbeat(0.5),
-        heartbeat(0.99),
-        heartbeat(1.0)
-    );
-    println!(
-        "as all polls hang up   heartbeats max {}",
-        at_most(outcome.heartbeats_after.at_most(1.0))
-    );
-    println!(
-        "probe's reads          {} answered, {} not; p50 {} ms, p99 {} ms",
-        outcome.reads.len(),
-        outcome.reads_failed,
-        outcome.read_at(0.5).as_millis(),
-        outcome.read_at(0.99).as_millis()
-    );
-    println!(
-        "probe's writes         {} acknowledged, {} not; p50 {} ms, p99 {} ms",
-        outcome.writes.len(),
-        outcome.writes_refused,
-        outcome.write_at(0.5).as_millis(),
-        outcome.write_at(0.99).as_millis()
-    );
-    let peaks: Vec<_> = outcome.peak_memory_bytes.iter().map(|b| b >> 20).collect();
-    println!("peak memory, MiB       {peaks:?}");
-    println!(
-        "term                   {} -> {}",
-        outcome.terms.0, outcome.terms.1
-    );
-    println!("nodes suspected, down  {}", outcome.nodes_lost);
-    for what in broken {
-        println!("DOES NOT HOLD          {what}");
-    }
+    let writes = |status: &str| generated.writes.get(status).copied().unwrap_or(0);
+    let all: u64 = generated.writes.values().sum();
+    let expected: u64 = ["201", "429", "503", NOT_SENT, UNANSWERED]
+        .map(writes)
+        .iter()
+        .sum();
+    [
+        Measurement::count("writes_acknowledged", generated.acknowledged_us.len() as u64)
+            .target(AtLeast(1.0)),
+        Measurement::count("writes_refused", writes("429") + writes("503"))
+            .target((phase == Phase::Beyond).then_some(AtLeast(1.0)))
+            .explain(Some("offer more writes with --beyond-per-s")),
+        Measurement::count("writes_unanswered", writes(UNANSWERED)).target(Target::ZERO),
+        Measurement::count("writes_not_sent", writes(NOT_SENT))
+            .target((phase == Phase::Offered).then_some(AtMost(all as f64 * NOT_SENT_LIMIT)))
+            .explain(Some("the generator offered less load than was requested")),
+        Measurement::count("writes_with_other_status", all - expected).target(Target::ZERO),
+    ]
 }
 
-fn as_json(phase: Phase, load: Load, outcome: &Outcome, broken: &[String]) -> serde_json::Value {
-    let ms = |at: Duration| at.as_micros() as f64 / 1000.0;
-    let heartbeat = |p| outcome.heartbeats.at_most(p).map(ms);
-    let generated = &outcome.generated;
-    json!({
-        "phase": phase.name(),
-        "polls": load.polls,
-        "writes_per_s": load.writes_per_s,
-        "took_s": load.lasts.as_secs(),
-        "writes": generated.writes,
-        "without_retry_after": generated.without_retry_after,
-        "polls_held": generated.polls_held,
-        "polls_refused": generated.polls_refused,
-        "heartbeats": outcome.heartbeats.count(),
-        "heartbeats_due": outcome.heartbeats_due,
-        "p50_heartbeat_at_most_ms": heartbeat(0.5),
-        "p99_heartbeat_at_most_ms": heartbeat(0.99),
-        "max_heartbeat_at_most_ms": heartbeat(1.0),
-        "max_heartbeat_after_at_most_ms": outcome.heartbeats_after.at_most(1.0).map(ms),
-        "probe_reads": outcome.reads.len(),
-        "probe_reads_failed": outcome.reads_failed,
-        "p50_probe_read_ms": ms(outcome.read_at(0.5)),
-        "p99_probe_read_ms": ms(outcome.read_at(0.99)),
-        "probe_writes": outcome.writes.len(),
-        "probe_writes_refused": outcome.writes_refused,
-        "p50_probe_write_ms": ms(outcome.write_at(0.5)),
-        "p99_probe_write_ms": ms(outcome.write_at(0.99)),
-        "peak_memory_bytes": outcome.peak_memory_bytes,
-        "term_before": outcome.terms.0,
-        "term_after": outcome.terms.1,
-        "nodes_suspected_or_down": outcome.nodes_lost,
-        "does_not_hold": broken,
-    })
+fn heartbeat_measurements(phase: Phase, outcome: &Outcome) -> [Measurement; 6] {
+    let at_most = |p| outcome.heartbeats.at_most(p).map(ms);
+    // Nine in ten of the heartbeats that were due must have had a response.
+    let minimum = (outcome.heartbeats_due * 9).div_ceil(10);
+    [
+        Measurement::count("heartbeats", outcome.heartbeats.count()).target(AtLeast(minimum as f64)),
+        Measurement::count("heartbeats_due", outcome.heartbeats_due),
+        Measurement::new("p50_heartbeat_at_most_ms", at_most(0.5)),
+        Measurement::new("p99_heartbeat_at_most_ms", at_most(0.99))
+            .require((phase == Phase::Offered).then_some(AtMost(ms(HEARTBEAT_LIMIT)))),
+        Measurement::new("max_heartbeat_at_most_ms", at_most(1.0)),
+        Measurement::new(
+            "max_heartbeat_after_at_most_ms",
+            outcome.heartbeats_after.at_most(1.0).map(ms),
+        ),
+    ]
 }
 
 #[cfg(test)]
@@ -327,8 +241,8 @@ mod tests {
     fn offered_phase_limits_unsent_writes_and_beyond_phase_requires_refused_writes() {
         let missed = |phase, outcome: &Outcome| {
             // The test data has no heartbeats, so ignore the first phase's heartbeat check.
-            let mut missed = broken(phase, load(), outcome);
-            missed.retain(|what| !what.starts_with("heartbeats"));
+            let mut missed = row(phase, load(), outcome).missed();
+            missed.retain(|what| !what.contains("p99_heartbeat"));
             missed
         };
         let sent = outcome(10, &[("201", 99), (NOT_SENT, 1)]);
@@ -339,7 +253,10 @@ mod tests {
         let refused = outcome(10, &[("201", 9), ("429", 1), (NOT_SENT, 90)]);
         assert!(missed(Phase::Beyond, &refused).is_empty());
         let few = outcome(9, &[("201", 100)]);
-        assert_eq!(missed(Phase::Offered, &few), ["9 of 10 polls were held"]);
+        assert_eq!(
+            missed(Phase::Offered, &few),
+            ["phase=offered: polls_held is 9, but must be = 10"]
+        );
         let lost = outcome(10, &[("201", 9), ("429", 1), (UNANSWERED, 1)]);
         assert_eq!(missed(Phase::Beyond, &lost).len(), 1);
     }

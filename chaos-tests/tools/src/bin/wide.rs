@@ -5,13 +5,12 @@ use clap::{Parser, ValueEnum};
 use mooncake_chaos::{
     arguments::parse_size,
     process,
-    report::exit_code,
-    wide::{TARGET, Wide},
+    report::{Start, Summary, exit_code, print_if_interrupted},
+    wide::Wide,
 };
-use std::{
-    process::ExitCode,
-    sync::atomic::{AtomicBool, Ordering},
-};
+use parking_lot::Mutex;
+use serde_json::json;
+use std::{process::ExitCode, sync::Arc};
 
 /// Counts the reads or writes that run at once on a node with 128 cores, for a model of 30 shards.
 ///
@@ -36,17 +35,6 @@ enum Paths {
     Copies,
 }
 
-static IS_MISSED: AtomicBool = AtomicBool::new(false);
-
-fn report(name: &str, streams: f64) {
-    let is_missed = streams < TARGET;
-    IS_MISSED.fetch_or(is_missed, Ordering::Relaxed);
-    println!(
-        "{name:38}{streams:6.1}{}",
-        if is_missed { "  missed" } else { "" }
-    );
-}
-
 #[tokio::main]
 async fn main() -> ExitCode {
     exit_code(measure(Arguments::parse()).await)
@@ -58,7 +46,24 @@ async fn measure(Arguments { shard, only }: Arguments) -> Result<bool> {
         "--shard must be at least 512MiB, or a transfer ends while it is watched"
     );
     process::build_product()?;
-    let mut wide = Wide::start(shard, report).await?;
+    let summary = Arc::new(Mutex::new(Summary::new(
+        Start::now(),
+        json!({"shard_bytes": shard}),
+    )));
+    print_if_interrupted({
+        let summary = Arc::clone(&summary);
+        move || {
+            summary.lock().print(false);
+        }
+    });
+    let wide = Wide::start(shard, Arc::clone(&summary)).await?;
+    let done = measure_paths(wide, only).await;
+    let holds = summary.lock().print(false);
+    done?;
+    Ok(holds)
+}
+
+async fn measure_paths(mut wide: Wide, only: Option<Paths>) -> Result<()> {
     wide.processors()?;
     if only != Some(Paths::Copies) {
         wide.sources().await?;
@@ -67,5 +72,5 @@ async fn measure(Arguments { shard, only }: Arguments) -> Result<bool> {
         wide.copies().await?;
     }
     wide.finish();
-    Ok(!IS_MISSED.load(Ordering::Relaxed))
+    Ok(())
 }

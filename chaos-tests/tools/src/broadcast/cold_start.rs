@@ -11,10 +11,11 @@ use super::{
 use crate::{
     model::sha256_file,
     origin::{BUCKET_URL, Origin, REPOSITORY, Served},
-    report::{right, table},
+    report::{Measurement, Row, Start, Summary, Target},
     testbed::{Testbed, TestbedOptions, client_host, tool::Tool},
 };
 use anyhow::{Context, Result, ensure};
+use serde_json::json;
 use std::{
     fs::{self, File},
     path::{Path, PathBuf},
@@ -46,6 +47,7 @@ pub struct ColdStart<'a> {
 impl ColdStart<'_> {
     /// Prints a table for this many nodes, and returns whether Mooncake meets its target.
     pub async fn measure(&self, nodes: usize) -> Result<bool> {
+        let mut summary = Summary::new(Start::now(), json!({"empty_nodes": nodes}));
         let (size_bytes, source) = (self.file.metadata()?.len(), client_host(0));
         // Pre-fault twice the size of all copies: the page cache allocates one large folio per block, and only half of
         // the pre-faulted memory is contiguous enough for that.
@@ -70,13 +72,6 @@ impl ColdStart<'_> {
         bed.network.shape(&source, Some(self.uplink_bits_per_s))?;
         let bound = stream::download(&mut bed, "c1", format!("{}/{NAME}", origin.url()), size_bytes).await?;
 
-        let mut rows = table(&[
-            "Tool",
-            "Seconds",
-            "Ratio to one download",
-            "Copies from the source",
-        ]);
-        let mut holds = true;
         for way in [Way::Mooncake, Way::HfDownload, Way::S5cmd, Way::Aria2] {
             let before = bed.network.traffic()?[&source].sent_bytes;
             let (took, copies) = self.carry(way, &mut bed, &origin).await?;
@@ -86,15 +81,17 @@ impl ColdStart<'_> {
             bed.cluster.clients.iter_mut().for_each(|node| node.kill());
             copies.iter().try_for_each(fs::remove_file)?;
             rustix::fs::syncfs(File::open(bed.dir())?)?;
-            let ratio = took.div_duration_f64(bound);
-            holds &= way != Way::Mooncake || ratio <= TARGET;
-            let figures = [took.as_secs_f64(), ratio, sent_bytes as f64 / size_bytes as f64];
-            let figures = figures.map(|figure| right(format!("{figure:.2}")));
-            rows.add_row([format!("{way:?}").into()].into_iter().chain(figures));
+            let row = Row::new("cold start").label("tool", format!("{way:?}")).with([
+                Measurement::new("took_s", took.as_secs_f64()),
+                Measurement::new("ratio", took.div_duration_f64(bound)).target(Target::AtMost(TARGET)),
+                Measurement::new("source_copies", sent_bytes as f64 / size_bytes as f64),
+            ]);
+            summary.rows.push(row.judged_if(way == Way::Mooncake));
         }
-        println!(
-            "{nodes} empty nodes. One download takes {bound:.2?}, and the target is {TARGET} times that.\n{rows}"
-        );
+        summary
+            .notes
+            .push(format!("The ratio is to one download, which takes {bound:.2?}."));
+        let holds = summary.print(false);
         drop(origin);
         bed.finish();
         Ok(holds)

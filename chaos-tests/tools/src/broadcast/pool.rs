@@ -9,6 +9,7 @@ use super::{
 };
 use crate::{
     model::{Model, Prepared},
+    report::{Measurement, Row, Start, Summary, Target::AtMost},
     testbed::{Testbed, TestbedOptions},
 };
 use anyhow::{Result, ensure};
@@ -34,9 +35,6 @@ pub struct PoolArgs {
     zones: Option<u8>,
 }
 
-/// A result's name, value and upper limit.
-type Figure = (&'static str, f64, f64);
-
 impl PoolArgs {
     /// Whether `--pins` or `--zones` was given.
     pub fn is_selected(&self) -> bool {
@@ -45,6 +43,8 @@ impl PoolArgs {
 
     /// Prints the figures of one run, and returns whether all are within their limits.
     pub async fn measure(&self, size_bytes: u64, link_bits_per_s: u64, as_json: bool) -> Result<bool> {
+        let parameters = json!({"size_bytes": size_bytes, "link_bits_per_s": link_bits_per_s});
+        let mut summary = Summary::new(Start::now(), parameters);
         let sources = tempfile::Builder::new().prefix("mooncake-model-").tempdir()?;
         let clients = usize::from(self.zones.unwrap_or(1)) * ZONE_NODES + 1;
         let memory_bytes = size_bytes * clients as u64 * u64::from(self.pins.unwrap_or(2));
@@ -65,21 +65,16 @@ impl PoolArgs {
             size_bytes,
             bound: time_for(size_bytes, goodput),
         };
-        let figures = match self.pins {
+        let row = match self.pins {
             Some(pins) => pool.join(pins).await?,
             None => pool.cross_zones(clients / ZONE_NODES).await?,
         };
         pool.bed.finish();
-        for (what, value, limit) in &figures {
-            match as_json {
-                true => println!("{}", json!({"figure": what, "value": value, "limit": limit})),
-                false => println!(
-                    "{}{what}: {value:.3} (at most {limit:.2})",
-                    if value > limit { "DOES NOT HOLD: " } else { "" }
-                ),
-            }
-        }
-        Ok(figures.iter().all(|(_, value, limit)| value <= limit))
+        summary.rows.push(row);
+        summary
+            .notes
+            .push("Each ratio is a time divided by its lower bound.".into());
+        Ok(summary.print(as_json))
     }
 }
 
@@ -120,7 +115,7 @@ impl Pool<'_> {
         Ok(())
     }
 
-    async fn join(&mut self, count: u8) -> Result<Vec<Figure>> {
+    async fn join(&mut self, count: u8) -> Result<Row> {
         let (pins, joiner) = (Vec::from_iter((0..count).map(|n| format!("p{n}"))), ZONE_NODES);
         for client in 0..joiner {
             self.label(client, "pool=gpu").await?;
@@ -153,13 +148,13 @@ impl Pool<'_> {
         for pin in &pins {
             same(&self.sources.join(pin).join(FILE), &self.link(joiner, pin))?;
         }
-        Ok(vec![
-            ("the awaited pin, by its bound", first, 1.2),
-            ("all pins, by their bound", all, 1.1),
-        ])
+        Ok(Row::new("pins").label("pins", count).with([
+            Measurement::new("awaited_pin_ratio", first).target(AtMost(1.2)),
+            Measurement::new("all_pins_ratio", all).target(AtMost(1.1)),
+        ]))
     }
 
-    async fn cross_zones(&mut self, zones: usize) -> Result<Vec<Figure>> {
+    async fn cross_zones(&mut self, zones: usize) -> Result<Row> {
         let late = zones * ZONE_NODES;
         for client in 0..=late {
             self.label(client, &format!("zone=z{}", (client / ZONE_NODES).min(zones - 1)))
@@ -176,16 +171,13 @@ impl Pool<'_> {
             );
         }
         let disturbed = self.distribute(&second, "second", 0..late, ZONE_NODES).await?;
-        Ok(vec![
-            ("the rollout, by its bound", rollout, 1.15),
-            (
-                "copies between zones",
-                copies[..late].iter().sum(),
-                1.1 * (zones - 1) as f64,
-            ),
-            ("the late node's share from other zones", copies[late], 0.02),
-            ("a rollout that loses a zone, by its bound", disturbed, 1.5),
-        ])
+        let between_zones: f64 = copies[..late].iter().sum();
+        Ok(Row::new("zones").label("zones", zones).with([
+            Measurement::new("rollout_ratio", rollout).target(AtMost(1.15)),
+            Measurement::new("copies_between_zones", between_zones).target(AtMost(1.1 * (zones - 1) as f64)),
+            Measurement::new("late_node_share_from_other_zones", copies[late]).target(AtMost(0.02)),
+            Measurement::new("rollout_ratio_with_lost_zone", disturbed).target(AtMost(1.5)),
+        ]))
     }
 
     /// Distributes the model to `targets`, and returns the time as a multiple of `self.bound`. The last `lost` targets

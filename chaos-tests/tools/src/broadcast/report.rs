@@ -1,14 +1,16 @@
-//! The broadcast benchmark's results and missed targets, as a table or as JSON lines. The report can be printed at any
-//! point during a run.
+//! The broadcast benchmark's measurements and their targets.
 
-use super::{Measured, Payload, Peer, Setup, Subject, Usage};
+use super::{Measured, Peer, Setup, Subject, Usage};
 use crate::{
-    report::{cores, load_average, machine_line, median_and_worst, right, size_text, table},
+    report::{
+        Measurement, Row, Start, Summary, Target,
+        Target::{AtMost, Below},
+        median, size_text,
+    },
     testbed::DirectIo,
 };
-use comfy_table::{Cell, Table};
-use serde_json::{Value, json};
-use std::time::{Duration, Instant};
+use serde_json::json;
+use std::{collections::BTreeMap, time::Duration};
 
 /// The limits on the median and the worst ratio of the distribution time to its lower bound.
 const RATIO: f64 = 1.10;
@@ -55,19 +57,39 @@ pub struct Machine {
 pub struct Report {
     setup: Setup,
     machine: Machine,
-    began: Instant,
-    load_before: f64,
+    start: Start,
     direct_io: DirectIo,
-    measured: Vec<(Measured, Option<Usage>)>,
+    /// The runs are sorted by the number of targets first, so that the tools to compare are adjacent.
+    groups: BTreeMap<Key, Runs>,
 }
 
-/// All runs with the same tool, number of targets and chunk size.
-struct Row<'a> {
-    subject: Subject,
+/// The parameters that distinguish the rows of the report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
     followers: usize,
+    subject: Subject,
     chunk_bytes: Option<u64>,
-    runs: Vec<&'a Measured>,
+}
+
+/// All runs with the same [`Key`].
+#[derive(Debug, Default)]
+struct Runs {
+    measured: Vec<Measured>,
     usage: Vec<Usage>,
+}
+
+/// The limits on the results of one of Mooncake's rows. `None` means that the setup has no such limit.
+#[derive(Default)]
+struct Limits {
+    ratio: Option<f64>,
+    worst_ratio: Option<f64>,
+    /// The median number of copies that a target receives over its link.
+    median_received: Option<f64>,
+    /// The most copies that a target receives over its link, and as blocks.
+    received: Option<f64>,
+    received_blocks: Option<f64>,
+    seed_copies: Option<f64>,
+    disk_read_share: Option<f64>,
 }
 
 impl Report {
@@ -76,10 +98,9 @@ impl Report {
         Self {
             setup,
             machine,
-            began: Instant::now(),
-            load_before: load_average(),
+            start: Start::now(),
             direct_io: DirectIo::Auto,
-            measured: Vec::new(),
+            groups: BTreeMap::new(),
         }
     }
 
@@ -90,252 +111,22 @@ impl Report {
 
     /// Adds a result, with the usage of the target nodes if it is known.
     pub fn record(&mut self, measured: Measured, usage: Option<Usage>) {
-        self.measured.push((measured, usage));
-    }
-
-    /// Groups the results into rows, sorted by the number of targets so that the tools to compare are adjacent.
-    fn rows(&self) -> Vec<Row<'_>> {
-        let key = |m: &Measured| (m.followers, m.subject, m.chunk_bytes);
-        let mut keys: Vec<_> = self.measured.iter().map(|(m, _)| key(m)).collect();
-        keys.sort_unstable();
-        keys.dedup();
-        keys.into_iter()
-            .map(|(followers, subject, chunk_bytes)| {
-                let runs = self.measured.iter();
-                let runs = runs.filter(|(m, _)| key(m) == (followers, subject, chunk_bytes));
-                Row {
-                    subject,
-                    followers,
-                    chunk_bytes,
-                    runs: runs.clone().map(|(m, _)| m).collect(),
-                    usage: runs.filter_map(|(_, usage)| *usage).collect(),
-                }
-            })
-            .collect()
-    }
-
-    /// Returns one message for each exceeded limit. It is also empty if nothing with a limit was measured.
-    pub fn broken(&self) -> Vec<String> {
-        let mut broken = Vec::new();
-        let rows = self.rows();
-        for row in rows.iter().filter(|row| !matches!(row.subject, Subject::Peer(_))) {
-            self.check_alone(row, &mut broken);
-            if self.setup.weights.is_some() {
-                check_beats_all(row, &rows, &mut broken);
-            } else if row.subject == Subject::Mooncake {
-                // Skip this comparison under a flow cap, where the number of peers determines how many flows a node
-                // starts with.
-                if !self.has_small_files() && self.setup.flow_bits_per_s.is_none() {
-                    check_flat(row, &rows, &mut broken);
-                }
-                check_peers(row, &rows, &mut broken);
-            } else if self.setup.seeds == 1 {
-                check_disturbed(row, &rows, &mut broken);
-            }
-        }
-        broken
-    }
-
-    fn has_small_files(&self) -> bool {
-        self.setup.files > 1 && self.setup.size_bytes / self.setup.files < SMALL_FILE_BYTES
-    }
-
-    fn check_alone(&self, row: &Row<'_>, broken: &mut Vec<String>) {
-        let setup = &self.setup;
-        let mut check = |what: &str, value: Option<f64>, limit: f64| {
-            if let Some(value) = value
-                && value > limit
-            {
-                broken.push(format!(
-                    "{}: {what}: {value:.3}, at most {limit:.3} is wanted",
-                    row.name()
-                ));
-            }
+        let key = Key {
+            followers: measured.followers,
+            subject: measured.subject,
+            chunk_bytes: measured.chunk_bytes,
         };
-        let (median, worst) = (row.median(Measured::ratio), row.worst(Measured::ratio));
-        if row.subject == Subject::Mooncake && !self.has_small_files() {
-            if let Some(work) = &setup.weights {
-                if setup.compression != "off" && setup.link_bits_per_s <= SLOW_LINK_BITS_PER_S {
-                    let bytes = row.median(|m| Some(m.received_bytes as f64 / setup.size_bytes as f64));
-                    check("the bytes into a follower (link)", bytes, work.targets.0);
-                    check("the median ratio", median, work.targets.1);
-                }
-            } else if setup.seeds > 1 {
-                check(
-                    "the median ratio",
-                    median,
-                    1.0 / (SEED_EFFICIENCY * f64::from(setup.seeds)),
-                );
-            } else if let Some(cap) = setup.flow_bits_per_s {
-                check(
-                    "the median ratio",
-                    median,
-                    capped_flow_limit(setup.link_bits_per_s, cap),
-                );
-            } else if setup.slow.is_some() {
-                check(
-                    "the median ratio of those with the usual link",
-                    median,
-                    RATIO_BESIDE_SLOW,
-                );
-            } else {
-                let limit = if setup.files > 1 { RATIO_SHARDED } else { RATIO };
-                check("the median ratio", median, limit);
-                if setup.source_bits_per_s.is_none() {
-                    check("the worst ratio", worst, WORST_RATIO);
-                }
-            }
-        }
-        let size = setup.size_bytes as f64;
-        let copies = |of: fn(&Measured) -> Option<u64>| row.worst(|m| Some(of(m)? as f64 / size));
-        // Check the seed's output only if it has its own link rate. At the normal rate, it cannot send more than one
-        // copy in that time.
-        if setup.seed_link_bits_per_s.is_some() && row.subject == Subject::Mooncake {
-            let blocks = copies(|m| Some(m.payload?.sent_bytes));
-            check("the copies out of the seed (blocks)", blocks, SEED_COPIES);
-            let link = copies(|m| Some(m.sent_bytes));
-            check("the copies out of the seed (link)", link, SEED_COPIES);
-        }
-        if row.subject == Subject::Mooncake {
-            let blocks = copies(|m| Some(m.payload?.received_bytes));
-            check("the copies into a follower (blocks)", blocks, RECEIVED_COPIES);
-        }
-        let link = copies(|m| Some(m.received_bytes)).filter(|_| !self.has_small_files());
-        check("the copies into a follower (link)", link, RECEIVED_COPIES);
-        // Skip the check with a base or a slow target: a node must read its base from the disk, and also the blocks
-        // that a slow or late target requests.
-        let relays_from_memory = row.subject == Subject::Mooncake
-            && row.followers > 1
-            && setup.base().is_none()
-            && setup.slow.is_none();
-        if relays_from_memory && self.direct_io == DirectIo::On && !self.machine.memory {
-            let share = row.disk_read_share(size);
-            check(
-                "the share that a target read from its disk",
-                share,
-                DISK_READ_SHARE,
-            );
-        }
-        let elections: u64 = row.runs.iter().filter_map(|m| m.elections).sum();
-        if elections > 0 {
-            broken.push(format!("{}: {elections} elections, none is wanted", row.name()));
-        }
+        let runs = self.groups.entry(key).or_default();
+        runs.measured.push(measured);
+        runs.usage.extend(usage);
     }
 
-    /// Formats the report as text with a table.
-    pub fn text(&self) -> String {
+    /// Returns the results so far, with their targets.
+    pub fn summary(&self) -> Summary {
         let setup = &self.setup;
-        let mut text = format!("{}\n", self.table());
-        let bound = match setup.source_bits_per_s {
-            Some(_) => "one download from the capped source, without followers",
-            None => "S/B, B of one plain TCP stream on the same testbed",
-        };
-        text += &format!(
-            "bound: {bound}. s: median until the last follower has it. ratio, worst: to the bound, of the same run.\n\
-             copies: bytes by size; link: as the links carried them, headers included; blocks: as the nodes count \
-             their payload.\n\
-             disk reads: the most that one target read from its disk, as a share of the size. connections: the most data \
-             connections that one target had open, in both directions.\n",
-        );
-        if setup.slow.is_some() {
-            text += "slow ones: s until the last of those with a slower link has it; they are in no other column.\n";
-        }
-        text += &format!(
-            "size {} MiB; links {} Mbit/s; folders {}; direct I/O {}; the disk takes {:.0} MB/s.\n",
-            setup.size_bytes >> 20,
-            setup.link_bits_per_s / 1_000_000,
-            if self.machine.memory {
-                "in memory"
-            } else {
-                "on the disk"
-            },
-            self.direct_io.name(),
-            self.machine.disk_bytes_per_s / 1e6,
-        );
-        text += &machine_line(self.load_before, self.began);
-        for what in self.broken() {
-            text += &format!("DOES NOT HOLD: {what}\n");
-        }
-        text
-    }
-
-    fn table(&self) -> Table {
-        let slow = self.setup.slow.is_some() || self.setup.without_base() > 0;
-        let joined = self.setup.join;
-        let mut header = vec![
-            "tool",
-            "followers",
-            "chunk",
-            "runs",
-            "bound s",
-            "s",
-            "ratio",
-            "worst",
-            "out of seed, link",
-            "into one, link",
-            "out of seed, blocks",
-            "into one, blocks",
-            "elections",
-            "disk reads",
-            "connections",
-        ];
-        header.extend(slow.then_some("slow ones"));
-        header.extend(joined.then_some("joined, ratio"));
-        let mut table = table(&header);
-        let size = self.setup.size_bytes as f64;
-        let number = |value: Option<f64>, digits: usize| match value {
-            Some(value) => format!("{value:.digits$}"),
-            None => "–".to_owned(),
-        };
-        for row in self.rows() {
-            let times = match row.runs.len() {
-                all if all == self.setup.runs => all.to_string(),
-                some => format!("{some} of {}", self.setup.runs),
-            };
-            let payload = |of: fn(&Payload) -> u64| {
-                let copies = row.runs.iter().filter_map(|m| m.payload.as_ref());
-                median_and_worst(copies.map(|p| of(p) as f64 / size)).map(|(_, worst)| worst)
-            };
-            let elections: Vec<u64> = row.runs.iter().filter_map(|m| m.elections).collect();
-            let mut numbers = vec![
-                row.followers.to_string(),
-                row.chunk_bytes.map_or("–".into(), size_text),
-                times,
-                number(row.median(|m| Some(m.bound.as_secs_f64())), 2),
-                number(row.median(|m| Some(m.makespan.as_secs_f64())), 2),
-                number(row.median(Measured::ratio), 3),
-                number(row.worst(Measured::ratio), 3),
-                number(row.worst(|m| Some(m.sent_bytes as f64 / size)), 2),
-                number(row.worst(|m| Some(m.received_bytes as f64 / size)), 3),
-                number(payload(|p| p.sent_bytes), 2),
-                number(payload(|p| p.received_bytes), 3),
-                match elections.is_empty() {
-                    true => "–".into(),
-                    false => elections.iter().sum::<u64>().to_string(),
-                },
-                number(row.disk_read_share(size), 3),
-                row.peak_connections().map_or("–".into(), |n| n.to_string()),
-            ];
-            if slow {
-                numbers.push(number(row.median(|m| Some(m.slow?.as_secs_f64())), 2));
-            }
-            if joined {
-                numbers.push(number(row.median(Measured::joined_ratio), 3));
-            }
-            let mut cells = vec![Cell::new(row.subject.name())];
-            cells.extend(numbers.into_iter().map(right));
-            table.add_row(cells);
-        }
-        table
-    }
-
-    /// Formats the report as JSON: one object that describes the run, and one for each row.
-    pub fn json_lines(&self) -> Vec<Value> {
-        let setup = &self.setup;
-        let size = setup.size_bytes as f64;
-        let mut lines = vec![json!({
-            "kind": "run",
+        let parameters = json!({
             "tool": "broadcast",
+            "planned_runs": setup.runs,
             "size_bytes": setup.size_bytes,
             "files": setup.files,
             "real_weights": setup.weights.is_some(),
@@ -350,52 +141,177 @@ impl Report {
             "slow_link_bits_per_s": setup.slow.map(|slow| slow.link_bits_per_s),
             "source_bits_per_s": setup.source_bits_per_s,
             "folders": if self.machine.memory { "memory" } else { "disk" },
-            "disk_bytes_per_s": self.machine.disk_bytes_per_s,
-            "cores": cores(),
-            "load_average_before": self.load_before,
-            "load_average_after": load_average(),
-            "took_s": self.began.elapsed().as_secs_f64(),
-            "does_not_hold": self.broken(),
-        })];
-        for row in self.rows() {
-            let each = |of: &dyn Fn(&Measured) -> Option<f64>| {
-                row.runs.iter().filter_map(|m| of(m)).collect::<Vec<_>>()
-            };
-            lines.push(json!({
-                "kind": "broadcast",
-                "tool": row.subject.name(),
-                "followers": row.followers,
-                "chunk_bytes": row.chunk_bytes,
-                "runs": row.runs.len(),
-                "bound_s": row.median(|m| Some(m.bound.as_secs_f64())),
-                "makespan_s": row.median(|m| Some(m.makespan.as_secs_f64())),
-                "worst_makespan_s": row.worst(|m| Some(m.makespan.as_secs_f64())),
-                "ratio": row.median(Measured::ratio),
-                "worst_ratio": row.worst(Measured::ratio),
-                "seed_copies": row.worst(|m| Some(m.sent_bytes as f64 / size)),
-                "received_copies": row.worst(|m| Some(m.received_bytes as f64 / size)),
-                "seed_block_copies": row.worst(|m| Some(m.payload?.sent_bytes as f64 / size)),
-                "received_block_copies": row.worst(|m| Some(m.payload?.received_bytes as f64 / size)),
-                "elections": row.runs.iter().filter_map(|m| m.elections).reduce(|a, b| a + b),
-                "disk_read_share": row.disk_read_share(size),
-                "peak_connections": row.peak_connections(),
-                "slow_makespan_s": row.median(|m| Some(m.slow?.as_secs_f64())),
-                "joined_ratio": row.median(Measured::joined_ratio),
-                "all_bounds_s": each(&|m| Some(m.bound.as_secs_f64())),
-                "all_makespans_s": each(&|m| Some(m.makespan.as_secs_f64())),
-            }));
+            "disk_bytes_per_s": self.machine.disk_bytes_per_s.round(),
+        });
+        let mut summary = Summary::new(self.start, parameters);
+        for (key, runs) in &self.groups {
+            summary.rows.push(self.row(*key, runs));
         }
-        lines
+        for (key, runs) in self.groups.iter().filter(|(key, _)| key.is_mooncake()) {
+            summary.rows.extend(self.comparisons(*key, runs));
+        }
+        let bound = match setup.source_bits_per_s {
+            Some(_) => "one download from the capped source, without followers",
+            None => "the size divided by the rate of one plain TCP stream on the same testbed",
+        };
+        summary.notes.push(format!(
+            "bound: {bound}. makespan: the median time until the last follower has the model.\n\
+             ratio: a run's makespan divided by its bound. Followers with a slower link count only in slow makespan.\n\
+             copies: the most bytes over a link, including headers, divided by the size. block copies: the same for \
+             the payload that the nodes count.\n\
+             disk read share, peak connections: the most of any one follower; connections count in both directions."
+        ));
+        summary
+    }
+
+    fn has_small_files(&self) -> bool {
+        self.setup.files > 1 && self.setup.size_bytes / self.setup.files < SMALL_FILE_BYTES
+    }
+
+    /// Chooses the limits that apply to one of Mooncake's rows in this setup.
+    fn limits(&self, key: Key) -> Limits {
+        let setup = &self.setup;
+        let mut limits = Limits {
+            received: (!self.has_small_files()).then_some(RECEIVED_COPIES),
+            ..Limits::default()
+        };
+        if key.subject != Subject::Mooncake {
+            return limits;
+        }
+        limits.received_blocks = Some(RECEIVED_COPIES);
+        // Limit the seed's output only if it has its own link rate. At the normal rate, it cannot send more than one
+        // copy in that time.
+        limits.seed_copies = setup.seed_link_bits_per_s.and(Some(SEED_COPIES));
+        // Allow disk reads with a base or a slow target: a node must read its base from the disk, and also the blocks
+        // that a slow or late target requests.
+        let relays_from_memory = key.followers > 1 && setup.base().is_none() && setup.slow.is_none();
+        if relays_from_memory && self.direct_io == DirectIo::On && !self.machine.memory {
+            limits.disk_read_share = Some(DISK_READ_SHARE);
+        }
+        if self.has_small_files() {
+            return limits;
+        }
+        if let Some(work) = &setup.weights {
+            if setup.compression != "off" && setup.link_bits_per_s <= SLOW_LINK_BITS_PER_S {
+                limits.median_received = Some(work.targets.0);
+                limits.ratio = Some(work.targets.1);
+            }
+        } else if setup.seeds > 1 {
+            limits.ratio = Some(1.0 / (SEED_EFFICIENCY * f64::from(setup.seeds)));
+        } else if let Some(cap) = setup.flow_bits_per_s {
+            limits.ratio = Some(capped_flow_limit(setup.link_bits_per_s, cap));
+        } else if setup.slow.is_some() {
+            limits.ratio = Some(RATIO_BESIDE_SLOW);
+        } else {
+            limits.ratio = Some(if setup.files > 1 { RATIO_SHARDED } else { RATIO });
+            limits.worst_ratio = setup.source_bits_per_s.is_none().then_some(WORST_RATIO);
+        }
+        limits
+    }
+
+    fn row(&self, key: Key, runs: &Runs) -> Row {
+        let limits = self.limits(key);
+        let size = self.setup.size_bytes as f64;
+        let limited =
+            |name, value, limit: Option<f64>| Measurement::new(name, value).target(limit.map(AtMost));
+        let copies = |bytes: fn(&Measured) -> Option<u64>| runs.worst(|m| Some(bytes(m)? as f64 / size));
+        let (sent, sent_blocks) = (
+            copies(|m| Some(m.sent_bytes)),
+            copies(|m| Some(m.payload?.sent_bytes)),
+        );
+        let received = copies(|m| Some(m.received_bytes));
+        let received_blocks = copies(|m| Some(m.payload?.received_bytes));
+        let median_received = limits
+            .median_received
+            .and(runs.received_bytes())
+            .map(|bytes| bytes / size);
+        let disk_reads = runs.usage.iter().map(|usage| usage.disk_read_bytes).max();
+        let disk_read_share = disk_reads.map(|bytes| bytes as f64 / size);
+        let connections = runs.usage.iter().map(|usage| usage.connections as u64).max();
+        let elections = runs
+            .measured
+            .iter()
+            .filter_map(|m| m.elections)
+            .reduce(|a, b| a + b);
+        let each = |time: fn(&Measured) -> Duration| {
+            Vec::from_iter(runs.measured.iter().map(|m| time(m).as_secs_f64()))
+        };
+        key.row("broadcast")
+            .with([
+                Measurement::count("runs", runs.measured.len() as u64),
+                Measurement::new("bound_s", runs.median(|m| Some(m.bound.as_secs_f64()))),
+                Measurement::new("makespan_s", runs.makespan()),
+                limited("ratio", runs.median(Measured::ratio), limits.ratio),
+                limited("worst_ratio", runs.worst(Measured::ratio), limits.worst_ratio),
+                limited("seed_copies", sent, limits.seed_copies),
+                limited("received_copies", received, limits.received),
+                limited("median_received_copies", median_received, limits.median_received),
+                limited("seed_block_copies", sent_blocks, limits.seed_copies),
+                limited("received_block_copies", received_blocks, limits.received_blocks),
+                Measurement::count("elections", elections).target(Target::ZERO),
+                limited("disk_read_share", disk_read_share, limits.disk_read_share),
+                Measurement::count("peak_connections", connections),
+                Measurement::new("slow_makespan_s", runs.median(|m| Some(m.slow?.as_secs_f64()))),
+                Measurement::new("joined_ratio", runs.median(|m| over(m.joined?, m.bound))),
+            ])
+            .json_only("worst_makespan_s", runs.worst(|m| Some(m.makespan.as_secs_f64())))
+            .json_only("all_bounds_s", each(|m| m.bound))
+            .json_only("all_makespans_s", each(|m| m.makespan))
+            .judged_if(key.is_mooncake())
+    }
+
+    /// Compares one of Mooncake's rows with each row that sets a target for it.
+    fn comparisons(&self, key: Key, ours: &Runs) -> impl Iterator<Item = Row> {
+        self.groups.iter().filter_map(move |(other, theirs)| {
+            let target = self.relative_target(key, *other)?;
+            let time_ratio = ours.makespan()? / theirs.makespan()?;
+            let bytes_ratio = ours.received_bytes()? / theirs.received_bytes()?;
+            let row = key.row("compared").label("against", other.subject.name());
+            Some(
+                row.label("its_followers", other.followers).with([
+                    Measurement::new("time_ratio", time_ratio).target(target),
+                    Measurement::new("bytes_ratio", bytes_ratio)
+                        .target(self.setup.weights.is_some().then_some(target)),
+                ]),
+            )
+        })
+    }
+
+    /// The target for the time of `ours` divided by the time of `other`, if the two are comparable.
+    fn relative_target(&self, ours: Key, other: Key) -> Option<Target> {
+        let is_rival = !other.is_mooncake() && other.followers == ours.followers;
+        if self.setup.weights.is_some() {
+            // With real weights, every other tool must take more time, and also more bytes.
+            return is_rival.then_some(Below(1.0));
+        }
+        if ours.subject == Subject::Disturbed {
+            let undisturbed = Key {
+                subject: Subject::Mooncake,
+                ..ours
+            };
+            return (other == undisturbed && self.setup.seeds == 1).then_some(AtMost(DISTURBED));
+        }
+        if ours.followers != 1 && other == (Key { followers: 1, ..ours }) {
+            // Skip this comparison under a flow cap, where the number of peers determines how many flows a node starts
+            // with.
+            let is_comparable = !self.has_small_files() && self.setup.flow_bits_per_s.is_none();
+            return is_comparable.then_some(AtMost(FLAT));
+        }
+        // Two tools are exempt because they verify nothing: the socat chain, which is the lower bound, and nginx with
+        // one target, which is a plain download.
+        match other.subject {
+            _ if !is_rival => None,
+            Subject::Peer(Peer::Aria2) => Some(Below(1.0)),
+            Subject::Peer(Peer::Nginx) if ours.followers > 1 => Some(Below(1.0)),
+            Subject::Peer(Peer::Rsync) => Some(Below(TIMES_RSYNC)),
+            _ => None,
+        }
     }
 }
 
 impl Measured {
     fn ratio(&self) -> Option<f64> {
         over(self.makespan, self.bound)
-    }
-
-    fn joined_ratio(&self) -> Option<f64> {
-        over(self.joined?, self.bound)
     }
 }
 
@@ -412,114 +328,42 @@ fn over(a: Duration, b: Duration) -> Option<f64> {
     ratio.is_finite().then_some(ratio)
 }
 
-impl Row<'_> {
-    fn name(&self) -> String {
-        let chunk = self.chunk_bytes.map(size_text).unwrap_or_default();
-        format!(
-            "{}, followers {}, chunk {chunk}",
-            self.subject.name(),
-            self.followers
-        )
+impl Key {
+    fn is_mooncake(self) -> bool {
+        !matches!(self.subject, Subject::Peer(_))
     }
 
+    fn row(self, kind: &'static str) -> Row {
+        Row::new(kind)
+            .label("tool", self.subject.name())
+            .label("followers", self.followers)
+            .label("chunk", self.chunk_bytes.map(size_text))
+            .json_only("chunk_bytes", self.chunk_bytes)
+    }
+}
+
+impl Runs {
     fn median(&self, of: impl Fn(&Measured) -> Option<f64>) -> Option<f64> {
-        median_and_worst(self.runs.iter().filter_map(|m| of(m))).map(|(median, _)| median)
+        median(self.measured.iter().filter_map(of))
     }
 
     fn worst(&self, of: impl Fn(&Measured) -> Option<f64>) -> Option<f64> {
-        median_and_worst(self.runs.iter().filter_map(|m| of(m))).map(|(_, worst)| worst)
-    }
-
-    fn disk_read_share(&self, size_bytes: f64) -> Option<f64> {
-        let most = self.usage.iter().map(|usage| usage.disk_read_bytes).max()?;
-        Some(most as f64 / size_bytes)
-    }
-
-    fn peak_connections(&self) -> Option<usize> {
-        self.usage.iter().map(|usage| usage.connections).max()
+        self.measured.iter().filter_map(of).max_by(f64::total_cmp)
     }
 
     fn makespan(&self) -> Option<f64> {
         self.median(|m| Some(m.makespan.as_secs_f64()))
     }
-}
 
-/// Checks that the row's time is within [`FLAT`] times that of the same setup with one target.
-fn check_flat(row: &Row<'_>, rows: &[Row<'_>], broken: &mut Vec<String>) {
-    let one = rows
-        .iter()
-        .find(|r| r.subject == row.subject && r.chunk_bytes == row.chunk_bytes && r.followers == 1);
-    if let Some(one) = one.and_then(Row::makespan)
-        && let Some(all) = row.makespan()
-        && all > FLAT * one
-    {
-        broken.push(format!(
-            "{}: takes {:.3} times as long as one follower, at most {FLAT} is wanted",
-            row.name(),
-            all / one
-        ));
-    }
-}
-
-/// Compares Mooncake's time with the other tools'. Two are exempt because they verify nothing: the socat chain, which
-/// is the lower bound, and nginx with one target, which is a plain download.
-fn check_peers(row: &Row<'_>, rows: &[Row<'_>], broken: &mut Vec<String>) {
-    for peer in rows.iter().filter(|peer| peer.followers == row.followers) {
-        let allowed = match peer.subject {
-            Subject::Peer(Peer::Aria2) => 1.0,
-            Subject::Peer(Peer::Nginx) if row.followers > 1 => 1.0,
-            Subject::Peer(Peer::Rsync) => TIMES_RSYNC,
-            _ => continue,
-        };
-        if let (Some(theirs), Some(ours)) = (peer.makespan(), row.makespan())
-            && ours >= allowed * theirs
-        {
-            broken.push(format!(
-                "{}: takes {ours:.2} s, {} takes {theirs:.2} s",
-                row.name(),
-                peer.subject.name()
-            ));
-        }
-    }
-}
-
-/// With real weights, every other tool must take more time and more bytes.
-fn check_beats_all(row: &Row<'_>, rows: &[Row<'_>], broken: &mut Vec<String>) {
-    let bytes = |row: &Row<'_>| row.median(|m| Some(m.received_bytes as f64));
-    let peers = rows
-        .iter()
-        .filter(|peer| matches!(peer.subject, Subject::Peer(_)));
-    for peer in peers.filter(|peer| peer.followers == row.followers) {
-        if peer.makespan() <= row.makespan() || bytes(peer) <= bytes(row) {
-            broken.push(format!(
-                "{}: {} takes no more time or bytes",
-                row.name(),
-                peer.subject.name()
-            ));
-        }
-    }
-}
-
-/// Checks that a run with a killed or joining node takes at most [`DISTURBED`] times as long as the undisturbed run.
-fn check_disturbed(row: &Row<'_>, rows: &[Row<'_>], broken: &mut Vec<String>) {
-    let calm = rows.iter().find(|r| {
-        r.subject == Subject::Mooncake && r.chunk_bytes == row.chunk_bytes && r.followers == row.followers
-    });
-    if let Some(calm) = calm.and_then(Row::makespan)
-        && let Some(disturbed) = row.makespan()
-        && disturbed > DISTURBED * calm
-    {
-        broken.push(format!(
-            "{}: takes {:.3} times as long as undisturbed, at most {DISTURBED} is wanted",
-            row.name(),
-            disturbed / calm
-        ));
+    fn received_bytes(&self) -> Option<f64> {
+        self.median(|m| Some(m.received_bytes as f64))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::broadcast::Payload;
 
     const SIZE: u64 = 1000;
 
@@ -574,15 +418,15 @@ mod tests {
     fn broken(setup: impl FnOnce(&mut Setup), all: &[Measured]) -> Vec<String> {
         let mut report = report(setup);
         all.iter().cloned().for_each(|m| report.record(m, None));
-        report.broken()
+        report.summary().missed()
     }
 
     #[test]
     fn median_and_worst_ratios_have_separate_limits() {
         let runs = |ratios: [f64; 3]| ratios.map(|r| measured(Subject::Mooncake, 8, r));
         assert_eq!(broken(|_| {}, &runs([1.02, 1.09, 1.14])), Vec::<String>::new());
-        assert!(broken(|_| {}, &runs([1.02, 1.11, 1.12]))[0].contains("median ratio: 1.110"));
-        assert!(broken(|_| {}, &runs([1.02, 1.03, 1.2]))[0].contains("worst ratio: 1.200"));
+        assert!(broken(|_| {}, &runs([1.02, 1.11, 1.12]))[0].contains(": ratio is 1.110"));
+        assert!(broken(|_| {}, &runs([1.02, 1.03, 1.2]))[0].contains("worst_ratio is 1.200"));
         let beside_slow = |s: &mut Setup| {
             s.slow = Some(super::super::Slow {
                 followers: 2,
@@ -622,8 +466,8 @@ mod tests {
                 connections: 7,
             };
             report.record(measured(Subject::Mooncake, followers, 1.0), Some(usage));
-            assert_eq!(report.json_lines()[1]["peak_connections"], 7);
-            report.broken().len()
+            assert_eq!(report.summary().json_lines()[1]["peak_connections"], 7);
+            report.summary().missed().len()
         };
         assert_eq!(failures(DirectIo::On, false, 4, 50), 0);
         assert_eq!(failures(DirectIo::On, false, 4, 51), 1);
@@ -638,7 +482,7 @@ mod tests {
         assert!(broken(|_| {}, &[one.clone(), measured(Subject::Mooncake, 8, 1.05)]).is_empty());
         let all = broken(|_| {}, &[one, measured(Subject::Mooncake, 8, 1.06)]);
         assert!(
-            all.len() == 1 && all[0].contains("1.060 times as long as one"),
+            all.len() == 1 && all[0].contains("its_followers=1: time_ratio is 1.060"),
             "{all:?}"
         );
     }
@@ -670,7 +514,7 @@ mod tests {
         assert_eq!(usual.len(), 2, "{usual:?}");
         let wide_link = |s: &mut Setup| s.seed_link_bits_per_s = Some(800_000_000);
         let wide = broken(wide_link, &[one]);
-        assert!(wide[0].contains("out of the seed (blocks): 2.000"), "{wide:?}");
+        assert!(wide[0].contains("seed_block_copies is 2.000"), "{wide:?}");
     }
 
     #[test]
@@ -687,14 +531,14 @@ mod tests {
             assert_eq!(fine, Vec::<String>::new());
             let into = broken(|_| {}, &[carried(subject, SIZE, most.1 + 1)]);
             assert!(
-                into.len() == 1 && into[0].contains("into a follower (link): 1.021"),
+                into.len() == 1 && into[0].contains("received_copies is 1.021"),
                 "{into:?}"
             );
         }
         let much = [carried(Subject::Mooncake, most.0 + 1, SIZE)];
         let out = broken(wide_link, &much);
         assert!(
-            out.len() == 1 && out[0].contains("out of the seed (link): 1.151"),
+            out.len() == 1 && out[0].contains("seed_copies is 1.151"),
             "{out:?}"
         );
         assert!(
@@ -720,16 +564,17 @@ mod tests {
         report.record(measured(Subject::Mooncake, 8, 1.1), None);
         report.record(measured(Subject::Mooncake, 8, 1.0), None);
         report.record(measured(Subject::Peer(Peer::Aria2), 8, 1.4), None);
-        let text = report.text();
-        for wanted in ["2 of 3", "1 of 3", "aria2", "4 MiB", "in memory"] {
+        let text = report.summary().text();
+        for wanted in ["planned_runs=3", "aria2", "4 MiB", "folders=memory"] {
             assert!(text.contains(wanted), "{wanted}: {text}");
         }
-        let lines = report.json_lines();
-        assert_eq!(lines.len(), 3);
+        let lines = report.summary().json_lines();
+        assert_eq!(lines.len(), 4);
+        assert_eq!([&lines[1]["runs"], &lines[2]["runs"]], [2, 1]);
         assert_eq!(lines[1]["tool"], "mooncake");
         assert_eq!(lines[1]["ratio"], 1.0);
         assert_eq!(lines[1]["worst_ratio"], 1.1);
-        assert_eq!(lines[2]["chunk_bytes"], Value::Null);
+        assert!(lines[2]["chunk_bytes"].is_null());
         assert_eq!(lines[2]["makespan_s"], 14.0);
     }
 }

@@ -3,9 +3,8 @@
 
 mod site;
 
-use crate::report::{right, table};
+use crate::report::{Measurement, Row, Summary, Target::AtMost};
 use anyhow::Result;
-use serde_json::{Value, json};
 use site::Site;
 
 /// The most that ten times the size may cost, as a multiple of the usual cost.
@@ -75,53 +74,34 @@ impl Measured {
         self.0.extend(other.0);
     }
 
-    /// Each timing with the name of its size, and its ratio to the same operation at the usual size.
-    fn timings(&self) -> impl Iterator<Item = (&str, &Timing, f64)> {
-        self.0.iter().flat_map(|(size, timings)| {
-            let pairs = timings.iter().zip(&self.0[0].1);
-            pairs.map(move |(timing, usual)| (size.as_str(), timing, timing.ms / usual.ms))
-        })
-    }
-
-    pub(super) fn broken(&self) -> impl Iterator<Item = String> {
-        self.timings().filter_map(|(size, timing, ratio)| {
-            let Timing { operation, is_listing, ms } = timing;
-            match size {
-                LARGE_FLEET => (*is_listing && *ms > MAX_LISTING_MS)
-                    .then(|| format!("{operation} takes {ms:.0} ms in the large fleet (limit {MAX_LISTING_MS})")),
-                _ => (ratio > MAX_RATIO)
-                    .then(|| format!("{operation} costs {ratio:.1} times as much with ten times the {size} (limit {MAX_RATIO})")),
-            }
-        })
-    }
-
-    pub(super) fn json_lines(&self) -> impl Iterator<Item = Value> {
-        self.timings().map(|(size, Timing { operation, ms, .. }, ratio)| {
-            json!({"kind": "scale", "tool": "mooncake", "size": size, "operation": operation, "ms": ms, "ratio": ratio})
-        })
-    }
-
-    pub(super) fn text(&self) -> String {
+    /// Adds one row for each operation to the summary.
+    pub(super) fn add_to(&self, summary: &mut Summary) {
         let Some((_, usual)) = self.0.first() else {
-            return String::new();
+            return;
         };
-        let sizes = self.0.iter().map(|(size, _)| size.as_str());
-        let mut rows = table(&Vec::from_iter(["milliseconds"].into_iter().chain(sizes)));
-        for (at, Timing { operation, .. }) in usual.iter().enumerate() {
-            let cells = self
-                .0
-                .iter()
-                .map(|(_, timings)| right(format!("{:.1}", timings[at].ms)));
-            rows.add_row(
-                [format!("{operation:.70}").into()]
-                    .into_iter()
-                    .chain(cells)
-                    .collect::<Vec<_>>(),
-            );
+        summary.rows.extend((0..usual.len()).map(|index| self.row(index)));
+        summary.notes.push(format!(
+            "The usual size is {USUAL:?}. The other columns have ten times as much of what they name."
+        ));
+    }
+
+    /// Returns one operation's time at each size, and the ratios to its time at the usual size.
+    fn row(&self, index: usize) -> Row {
+        let usual = &self.0[0].1[index];
+        let mut row = Row::new("scale").label("operation", usual.operation.as_str());
+        for (position, (size, timings)) in self.0.iter().enumerate() {
+            let timing = &timings[index];
+            let is_large_fleet = size == LARGE_FLEET;
+            let max_ms = (is_large_fleet && timing.is_listing).then_some(AtMost(MAX_LISTING_MS));
+            let max_ratio = (!is_large_fleet).then_some(AtMost(MAX_RATIO));
+            row = row.with([Measurement::new(format!("{size}_ms"), timing.ms).target(max_ms)]);
+            if position > 0 {
+                row = row.with([
+                    Measurement::new(format!("{size}_ratio"), timing.ms / usual.ms).target(max_ratio)
+                ]);
+            }
         }
-        format!(
-            "\nThe usual size is {USUAL:?}. The other columns have ten times as much of what they name.\n{rows}\n"
-        )
+        row
     }
 }
 
@@ -142,7 +122,10 @@ mod tests {
                     }],
                 )
             };
-            Measured(vec![of("usual", 10.0), of(size, ms)]).broken().count()
+            Measured(vec![of("usual", 10.0), of(size, ms)])
+                .row(0)
+                .missed()
+                .len()
         };
         assert_eq!(
             [broken("jobs", false, 120.0), broken("jobs", false, 121.0)],

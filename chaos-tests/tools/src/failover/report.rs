@@ -1,13 +1,12 @@
-//! The failover benchmark's results, as tables or as JSON lines. The report can be printed at any point during a run.
+//! The failover benchmark's measurements and their targets.
 
 use super::{Cost, Event, Fault, HandOver};
-use crate::report::{cores, load_average, machine_line, ms, percentile, right, table};
-use comfy_table::{Cell, Table};
+use crate::report::{Measurement, Row, Start, Summary, Target, ms, percentile};
 use serde_json::{Value, json};
 use std::{
     fs::File,
     io::Write,
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 /// The target failover times after the leader is killed. Its host refuses connections immediately, so detection is
@@ -32,6 +31,13 @@ const JOB_AFTER_SILENCE: Duration = Duration::from_secs(1);
 
 /// The limit on the time from a fault until every long poll has returned.
 const SLOWEST_POLL: Duration = Duration::from_secs(5);
+
+const LEGEND: &str = "\
+    Times run from the fault to the first acknowledged write that was sent after it, in a higher term.\n\
+    blocked log: the longest pause between writes. job: from the fault until a new job has completed on a node.\n\
+    poll max: from the fault until the slowest long poll has learned of the end of a running job.\n\
+    more terms: terms beyond one per fault (split votes). on return: elections that the healed member caused. \
+    at rest: elections without any fault.";
 
 /// The recovery times after one fault, measured from the fault.
 #[derive(Clone, Copy, Debug, Default)]
@@ -66,36 +72,10 @@ impl Event {
     }
 }
 
-/// The result of checking the measurements against the targets.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct Verdict {
-    /// One message for each target that was missed, or that has no sample.
-    pub missed: Vec<String>,
-}
-
-impl Verdict {
-    /// Checks quantile `p` of `sorted` against `target`. It uses the nearest rank, so the p99 of fewer than a hundred
-    /// samples is their maximum, and having few samples never makes the check more lenient.
-    fn percentile(&mut self, what: &str, sorted: &[Duration], p: f64, target: Duration) {
-        let name = format!("p{:.0}", p * 100.0);
-        if sorted.is_empty() {
-            self.missed.push(format!("{what}: {name} of no sample at all"));
-            return;
-        }
-        let took = percentile(sorted, p);
-        if took > target {
-            let (took, target) = (ms(took), ms(target));
-            self.missed
-                .push(format!("{what}: {name} {took:.0} ms, not at most {target:.0} ms"));
-        }
-    }
-}
-
 /// The results of a failover benchmark so far.
 #[derive(Debug)]
 pub struct Report {
-    began: Instant,
-    load_before: f64,
+    start: Start,
     interval: Duration,
     /// The planned number of faults of each kind, per cluster.
     planned: Vec<(Event, usize)>,
@@ -108,7 +88,7 @@ pub struct Report {
 #[derive(Debug, Default)]
 struct Cluster {
     name: String,
-    rows: Vec<Row>,
+    faults: Vec<Samples>,
     /// Whether the benchmark's targets apply to this cluster.
     judged: bool,
     /// The number of elections while no fault was active.
@@ -116,11 +96,13 @@ struct Cluster {
     error: Option<String>,
 }
 
+/// The results of one kind of fault in one cluster.
 #[derive(Debug)]
-struct Row {
+struct Samples {
     fault: Event,
-    samples: Vec<Duration>,
-    /// The times from each fault until a new job had completed, sorted.
+    /// The times from each fault until a write was acknowledged.
+    writes: Vec<Duration>,
+    /// The times from each fault until a new job had completed.
     jobs: Vec<Duration>,
     slowest_poll: Option<Duration>,
     /// The number of extra terms until the first acknowledgement, beyond the one that each fault needs.
@@ -138,8 +120,7 @@ impl Report {
     /// Creates an empty report. Samples are appended to the `samples` file as JSON lines.
     pub fn new(planned: &[(Fault, usize)], interval: Duration, samples: Option<File>) -> Self {
         Self {
-            began: Instant::now(),
-            load_before: load_average(),
+            start: Start::now(),
             interval,
             planned: planned
                 .iter()
@@ -165,9 +146,9 @@ impl Report {
         if self.cluster(name).is_some() {
             return;
         }
-        let row = |(fault, _): &(Event, usize)| Row {
+        let empty = |(fault, _): &(Event, usize)| Samples {
             fault: *fault,
-            samples: Vec::new(),
+            writes: Vec::new(),
             jobs: Vec::new(),
             slowest_poll: None,
             more_terms: 0,
@@ -175,7 +156,7 @@ impl Report {
         };
         self.clusters.push(Cluster {
             name: name.to_owned(),
-            rows: self.planned.iter().map(row).collect(),
+            faults: self.planned.iter().map(empty).collect(),
             judged,
             ..Cluster::default()
         });
@@ -207,14 +188,13 @@ impl Report {
     ) {
         let Some(row) = self
             .cluster(name)
-            .and_then(|c| c.rows.iter_mut().find(|r| r.fault == fault))
+            .and_then(|c| c.faults.iter_mut().find(|r| r.fault == fault))
         else {
             return;
         };
-        row.samples.push(write);
+        row.writes.push(write);
         row.slowest_poll = row.slowest_poll.max(poll);
         row.jobs.extend(job);
-        row.jobs.sort();
         row.more_terms += more_terms;
         row.on_return += on_return;
         let line = json!({
@@ -259,235 +239,113 @@ impl Report {
         self.clusters.iter().filter_map(|c| c.error.clone()).collect()
     }
 
-    /// Formats the report as text with tables.
-    pub fn text(&self) -> String {
-        let mut text = String::new();
+    /// Returns the results so far, with their targets.
+    pub fn summary(&self) -> Summary {
+        let mut summary = Summary::new(self.start, json!({"interval_s": self.interval.as_secs_f64()}));
+        // Order the rows by fault, so that the clusters to compare are adjacent.
+        for (index, (_, planned)) in self.planned.iter().enumerate() {
+            for cluster in &self.clusters {
+                summary
+                    .rows
+                    .push(self.fault_row(cluster, &cluster.faults[index], *planned));
+            }
+        }
+        summary.rows.extend(self.clusters.iter().map(Cluster::row));
+        summary
+            .rows
+            .extend(self.costs.iter().map(|(how, cost)| hand_over_row(*how, cost)));
         if !self.planned.is_empty() {
-            text += &format!("{}\n", self.lost_table());
-            text += &format!(
-                "Milliseconds from the fault to the first acknowledged write that was sent after it, in a higher term. \
-                 Faults of one cluster at least {} s apart.\n\
-                 blocked log: the longest pause between writes; job: from the fault until a new job has completed on a node.\n\
-                 poll max: from the fault until the slowest long poll has learned of the end of a running job.\n\
-                 more terms: terms beyond one per fault (split votes); on return: elections that the healed member \
-                 caused; at rest: elections without any fault.\n",
-                self.interval.as_secs_f64()
-            );
-        }
-        if !self.costs.is_empty() {
-            text += &format!("{}\n", self.costs_table());
-        }
-        text += &machine_line(self.load_before, self.began);
-        let verdict = self.verdict();
-        for what in &verdict.missed {
-            text += &format!("DOES NOT HOLD: {what}\n");
+            summary.notes.push(LEGEND.to_owned());
         }
         for error in self.errors() {
-            text += &format!("OUT OF THE RUN: {error}\n");
+            summary.notes.push(format!("OUT OF THE RUN: {error}"));
         }
-        text
+        summary
     }
 
-    /// Checks the measurements against the targets.
-    pub fn verdict(&self) -> Verdict {
-        let mut verdict = Verdict::default();
-        for cluster in self.clusters.iter().filter(|cluster| cluster.judged) {
-            let name = &cluster.name;
-            for row in &cluster.rows {
-                let (what, sorted) = (format!("{name}, {}", row.fault.name()), row.sorted());
-                let targets = row.fault.targets();
-                verdict.percentile(&what, &sorted, 0.5, targets.p50);
-                verdict.percentile(&what, &sorted, 0.99, targets.p99);
-                if let (Event::HungDisk, Some(median)) = (row.fault, self.median_of_etcd(row.fault)) {
-                    verdict.percentile(&format!("{what}, against etcd"), &sorted, 0.5, median);
-                }
-                if let Some(poll) = row.slowest_poll {
-                    verdict.percentile(&format!("{what}, long polls"), &[poll], 1.0, SLOWEST_POLL);
-                }
-                let job = format!("{what}, new job");
-                match row.fault {
-                    Event::BlockedLog if row.more_terms > 0 => {
-                        verdict.missed.push(format!("{what}: an election"))
-                    }
-                    _ if row.jobs.is_empty() => {}
-                    Event::Lost(Fault::Kill) => verdict.percentile(&job, &row.jobs, 0.5, JOB_AFTER_KILL),
-                    Event::Lost(_) => verdict.percentile(&job, &row.jobs, 0.5, JOB_AFTER_SILENCE),
-                    Event::HungDisk => verdict.percentile(&job, &row.jobs, 0.99, HUNG_DISK),
-                    _ => {}
-                }
-            }
-            if cluster.at_rest > 0 {
-                let elections = cluster.at_rest;
-                verdict
-                    .missed
-                    .push(format!("{name}: {elections} elections without a fault"));
-            }
-        }
-        for (how, cost) in &self.costs {
-            if let Some(first) = cost.failed.first() {
-                verdict.missed.push(format!(
-                    "{}: {} of {} writes failed, the first: {first}",
-                    how.name(),
-                    cost.failed.len(),
-                    cost.writes
-                ));
-            }
-            let what = format!("{}, writes during it", how.name());
-            verdict.percentile(&what, &cost.during, 0.99, HAND_OVER_P99);
-        }
-        verdict
+    fn fault_row(&self, cluster: &Cluster, samples: &Samples, planned: usize) -> Row {
+        let Samples {
+            fault, writes, jobs, ..
+        } = samples;
+        let targets = fault.targets();
+        let (job_p50, job_p99) = match fault {
+            Event::Lost(Fault::Kill) => (Some(JOB_AFTER_KILL), None),
+            Event::Lost(_) => (Some(JOB_AFTER_SILENCE), None),
+            Event::HungDisk => (None, Some(HUNG_DISK)),
+            Event::BlockedLog => (None, None),
+        };
+        let etcd_ms = self.median_of_etcd(*fault).filter(|_| cluster.judged);
+        let to_etcd = quantile_ms(writes, 0.5)
+            .zip(etcd_ms)
+            .map(|(ours, etcd)| ours / etcd);
+        Row::new("lost")
+            .label("fault", fault.name())
+            .label("cluster", cluster.name.as_str())
+            .with([
+                Measurement::count("times", writes.len() as u64),
+                Measurement::count("planned", planned as u64),
+                Measurement::new("p50_ms", quantile_ms(writes, 0.5)).require(within(targets.p50)),
+                Measurement::new("p99_ms", quantile_ms(writes, 0.99)).require(within(targets.p99)),
+                Measurement::new("max_ms", quantile_ms(writes, 1.0)),
+                Measurement::new("p50_to_etcd", to_etcd)
+                    .target((*fault == Event::HungDisk).then_some(Target::AtMost(1.0))),
+                Measurement::new("job_p50_ms", quantile_ms(jobs, 0.5)).target(job_p50.map(within)),
+                Measurement::new("job_p99_ms", quantile_ms(jobs, 0.99)).target(job_p99.map(within)),
+                Measurement::new("poll_max_ms", samples.slowest_poll.map(ms)).target(within(SLOWEST_POLL)),
+                Measurement::count("more_terms", samples.more_terms)
+                    .target((*fault == Event::BlockedLog).then_some(Target::ZERO)),
+                Measurement::count("terms_on_return", samples.on_return),
+            ])
+            .json_only("samples_ms", Vec::from_iter(writes.iter().copied().map(ms)))
+            .judged_if(cluster.judged)
     }
 
-    /// The median time of the first baseline cluster, which is etcd with its default timers if that ran.
-    fn median_of_etcd(&self, fault: Event) -> Option<Duration> {
+    /// The median time in milliseconds of the first baseline cluster, which is etcd with its default timers if that ran.
+    fn median_of_etcd(&self, fault: Event) -> Option<f64> {
         let etcd = self.clusters.iter().find(|cluster| !cluster.judged)?;
-        let sorted = etcd.rows.iter().find(|row| row.fault == fault)?.sorted();
-        (!sorted.is_empty()).then(|| percentile(&sorted, 0.5))
-    }
-
-    /// Formats the report as JSON: one object that describes the run, and one for each row.
-    pub fn json_lines(&self) -> Vec<Value> {
-        let verdict = self.verdict();
-        let mut lines = vec![json!({
-            "kind": "run",
-            "cores": cores(),
-            "load_average_before": self.load_before,
-            "load_average_after": load_average(),
-            "took_s": self.began.elapsed().as_secs_f64(),
-            "interval_s": self.interval.as_secs_f64(),
-            "errors": self.errors(),
-            "does_not_hold": verdict.missed,
-        })];
-        for (cluster, row, planned) in self.rows() {
-            let sorted = row.sorted();
-            lines.push(json!({
-                "kind": "lost",
-                "cluster": cluster.name,
-                "fault": row.fault.name(),
-                "planned": planned,
-                "times": sorted.len(),
-                "p50_ms": ms(percentile(&sorted, 0.5)),
-                "p99_ms": ms(percentile(&sorted, 0.99)),
-                "max_ms": ms(percentile(&sorted, 1.0)),
-                "job_p50_ms": row.job(0.5).map(ms),
-                "job_p99_ms": row.job(0.99).map(ms),
-                "poll_max_ms": row.slowest_poll.map(ms),
-                "more_terms": row.more_terms,
-                "terms_on_return": row.on_return,
-                "elections_at_rest": cluster.at_rest,
-                "samples_ms": row.samples.iter().map(|s| ms(*s)).collect::<Vec<_>>(),
-            }));
-        }
-        for (how, cost) in &self.costs {
-            lines.push(json!({
-                "kind": "planned",
-                "cluster": "mooncake",
-                "hand_over": how.name(),
-                "times": cost.count,
-                "writes": cost.writes,
-                "repeated": cost.repeated,
-                "failed": cost.failed,
-                "p99_during_ms": ms(percentile(&cost.during, 0.99)),
-                "max_during_ms": ms(percentile(&cost.during, 1.0)),
-                "p99_otherwise_ms": ms(percentile(&cost.otherwise, 0.99)),
-            }));
-        }
-        lines
-    }
-
-    fn rows(&self) -> impl Iterator<Item = (&Cluster, &Row, usize)> {
-        // Order the rows by fault, so that the clusters to compare are adjacent.
-        self.planned.iter().flat_map(|(fault, planned)| {
-            self.clusters.iter().flat_map(move |cluster| {
-                let rows = cluster.rows.iter().filter(move |row| row.fault == *fault);
-                rows.map(move |row| (cluster, row, *planned))
-            })
-        })
-    }
-
-    fn lost_table(&self) -> Table {
-        let mut table = table(&[
-            "leader",
-            "cluster",
-            "times",
-            "p50 ms",
-            "p99 ms",
-            "max ms",
-            "job p50",
-            "job p99",
-            "poll max",
-            "more terms",
-            "on return",
-            "at rest",
-        ]);
-        for (cluster, row, planned) in self.rows() {
-            let sorted = row.sorted();
-            let whole = |p| percentile(&sorted, p).as_millis().to_string();
-            let optional =
-                |took: Option<Duration>| took.map_or("-".into(), |took| took.as_millis().to_string());
-            let times = match sorted.len() {
-                all if all == planned => all.to_string(),
-                some => format!("{some} of {planned}"),
-            };
-            let numbers = [
-                times,
-                whole(0.5),
-                whole(0.99),
-                whole(1.0),
-                optional(row.job(0.5)),
-                optional(row.job(0.99)),
-                optional(row.slowest_poll),
-                row.more_terms.to_string(),
-                row.on_return.to_string(),
-                cluster.at_rest.to_string(),
-            ];
-            let mut cells = vec![Cell::new(row.fault.name()), Cell::new(&cluster.name)];
-            cells.extend(numbers.map(right));
-            table.add_row(cells);
-        }
-        table
-    }
-
-    fn costs_table(&self) -> Table {
-        let mut table = table(&[
-            "planned, mooncake",
-            "times",
-            "writes",
-            "by repeat",
-            "failed",
-            "p99 ms during",
-            "max ms during",
-            "p99 ms otherwise",
-        ]);
-        for (how, cost) in &self.costs {
-            let whole = |sorted: &[Duration], p| percentile(sorted, p).as_millis().to_string();
-            let numbers = [
-                cost.count.to_string(),
-                cost.writes.to_string(),
-                cost.repeated.to_string(),
-                cost.failed.len().to_string(),
-                whole(&cost.during, 0.99),
-                whole(&cost.during, 1.0),
-                whole(&cost.otherwise, 0.99),
-            ];
-            let mut cells = vec![Cell::new(how.name())];
-            cells.extend(numbers.map(right));
-            table.add_row(cells);
-        }
-        table
+        let samples = etcd.faults.iter().find(|samples| samples.fault == fault)?;
+        quantile_ms(&samples.writes, 0.5)
     }
 }
 
-impl Row {
-    fn job(&self, p: f64) -> Option<Duration> {
-        (!self.jobs.is_empty()).then(|| percentile(&self.jobs, p))
+impl Cluster {
+    fn row(&self) -> Row {
+        Row::new("cluster")
+            .label("cluster", self.name.as_str())
+            .with([Measurement::count("elections_at_rest", self.at_rest).target(Target::ZERO)])
+            .json_only("error", self.error.clone())
+            .judged_if(self.judged)
     }
+}
 
-    fn sorted(&self) -> Vec<Duration> {
-        let mut sorted = self.samples.clone();
-        sorted.sort();
-        sorted
-    }
+fn hand_over_row(how: HandOver, cost: &Cost) -> Row {
+    Row::new("planned")
+        .label("hand_over", how.name())
+        .with([
+            Measurement::count("times", cost.count as u64),
+            Measurement::count("writes", cost.writes),
+            Measurement::count("repeated", cost.repeated),
+            Measurement::count("failed", cost.failed.len() as u64)
+                .target(Target::ZERO)
+                .explain(cost.failed.first()),
+            Measurement::new("p99_during_ms", quantile_ms(&cost.during, 0.99)).require(within(HAND_OVER_P99)),
+            Measurement::new("max_during_ms", quantile_ms(&cost.during, 1.0)),
+            Measurement::new("p99_otherwise_ms", quantile_ms(&cost.otherwise, 0.99)),
+        ])
+        .json_only("failures", cost.failed.clone())
+}
+
+/// Returns quantile `p` of the times in milliseconds. It uses the nearest rank, so the p99 of fewer than a hundred
+/// samples is their maximum, and having few samples never makes a target more lenient.
+fn quantile_ms(times: &[Duration], p: f64) -> Option<f64> {
+    let mut sorted = times.to_vec();
+    sorted.sort();
+    (!sorted.is_empty()).then(|| ms(percentile(&sorted, p)))
+}
+
+/// The target for a time that is measured in milliseconds.
+fn within(limit: Duration) -> Target {
+    Target::AtMost(ms(limit))
 }
 
 #[cfg(test)]
@@ -516,16 +374,15 @@ mod tests {
         }
         report.at_rest("a", 2);
         report.out("b", "b does not settle".into());
-        let text = report.text();
-        for wanted in ["3 of 300", "0 of 300", "OUT OF THE RUN: b does not settle"] {
-            assert!(text.contains(wanted), "{wanted}: {text}");
-        }
+        let text = report.summary().text();
+        assert!(text.contains("OUT OF THE RUN: b does not settle"), "{text}");
         assert!(!text.contains("SIGSTOP"), "{text}");
-        let lines = report.json_lines();
-        assert_eq!(lines.len(), 3);
+        let lines = report.summary().json_lines();
+        assert_eq!(lines.len(), 5);
+        assert_eq!([&lines[1]["times"], &lines[1]["planned"]], [3, 300]);
         assert_eq!(lines[1]["p50_ms"], 200.0);
         assert_eq!(lines[1]["more_terms"], 3);
-        assert_eq!(lines[1]["elections_at_rest"], 2);
+        assert_eq!(lines[3]["elections_at_rest"], 2);
         assert_eq!(lines[2]["times"], 0);
     }
 
@@ -548,30 +405,30 @@ mod tests {
         let mut good = report(true);
         killed(&mut good, "a", 100, 150, 700);
         good.cost(HandOver::Stop, cost(&[], 100));
-        assert_eq!(good.verdict(), Verdict::default());
+        assert_eq!(good.summary().missed(), [""; 0]);
 
         let mut bad = report(true);
         killed(&mut bad, "a", 100, 151, 701);
         bad.at_rest("a", 1);
         bad.cost(HandOver::Stop, cost(&["503"], 101));
-        let verdict = bad.verdict();
+        let missed = bad.summary().missed();
         let wanted = [
-            "p50 151",
-            "p99 701",
-            "1 elections without",
-            "1 of 101 writes failed, the first: 503",
-            "p99 101",
+            "p50_ms is 151",
+            "p99_ms is 701",
+            "elections_at_rest is 1",
+            "failed is 1, but must be = 0: 503",
+            "p99_during_ms is 101",
         ];
-        assert_eq!(verdict.missed.len(), wanted.len(), "{verdict:?}");
-        for (line, wanted) in verdict.missed.iter().zip(wanted) {
+        assert_eq!(missed.len(), wanted.len(), "{missed:?}");
+        for (line, wanted) in missed.iter().zip(wanted) {
             assert!(line.contains(wanted), "{wanted}: {line}");
         }
-        assert!(bad.text().contains("DOES NOT HOLD: a, kill -9: p50"));
+        assert!(missed[0].starts_with("fault=kill -9, cluster=a:"));
 
         let mut yardstick = report(false);
         killed(&mut yardstick, "a", 100, 1000, 2000);
         yardstick.at_rest("a", 4);
-        assert_eq!(yardstick.verdict(), Verdict::default());
+        assert_eq!(yardstick.summary().missed(), [""; 0]);
     }
 
     #[test]
@@ -596,7 +453,12 @@ mod tests {
                 ..write(200)
             };
             report.sample("a", Event::Lost(Fault::Freeze), times, 0, 0);
-            assert_eq!(report.verdict().missed.len(), misses, "{:?}", report.verdict());
+            assert_eq!(
+                report.summary().missed().len(),
+                misses,
+                "{:?}",
+                report.summary().missed()
+            );
         }
     }
 
@@ -604,13 +466,16 @@ mod tests {
     fn p99_of_few_samples_is_their_maximum_and_no_samples_miss_the_target() {
         let mut few = report(true);
         killed(&mut few, "a", 5, 100, 700);
-        assert_eq!(few.verdict(), Verdict::default());
+        assert_eq!(few.summary().missed(), [""; 0]);
         killed(&mut few, "a", 1, 100, 701);
-        let missed = few.verdict().missed;
-        assert!(missed.len() == 1 && missed[0].contains("p99 701"), "{missed:?}");
+        let missed = few.summary().missed();
+        assert!(
+            missed.len() == 1 && missed[0].contains("p99_ms is 701"),
+            "{missed:?}"
+        );
 
-        let missed = report(true).verdict().missed;
-        let none = |line: &String| line.contains("of no sample at all");
+        let missed = report(true).summary().missed();
+        let none = |line: &String| line.contains("has no value");
         assert!(missed.len() == 2 && missed.iter().all(none), "{missed:?}");
     }
 

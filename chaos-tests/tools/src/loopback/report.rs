@@ -1,9 +1,12 @@
-//! Reports CPU seconds per GiB and throughput, and Mooncake's ratios to the floor, as text or JSON.
+//! The loopback benchmark's measurements and their targets.
 
 use super::{Options, Sample, Setup, Subject, floor::DIRECT_STREAMS_FACTOR, store};
-use crate::report::{cores, load_average, median_and_worst, right, size_text, table};
-use comfy_table::Cell;
-use serde_json::{Value, json};
+use crate::report::{
+    Measurement, Row, Start, Summary, Target,
+    Target::{Above, AtLeast, AtMost, Below},
+    median, size_text,
+};
+use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The highest allowed ratio of the CPU time of Mooncake's receiver to the floor's.
@@ -23,7 +26,7 @@ const TLS_THROUGHPUT: f64 = 0.7;
 /// The maximum CPU time of both ends with TLS, relative to the cipher floor.
 const TLS_CPU: f64 = 1.2;
 /// The maximum resident memory of Mooncake's receiver, for any model and chunk size.
-const RSS_MIB: u64 = 256;
+const RSS_MIB: f64 = 256.0;
 const GIB: f64 = (1u64 << 30) as f64;
 
 /// One run of all subjects.
@@ -35,7 +38,7 @@ pub struct Report {
     setup: Setup,
     options: Options,
     runs: usize,
-    load_before: f64,
+    start: Start,
     measured: Vec<Samples>,
 }
 
@@ -46,7 +49,7 @@ impl Report {
             setup,
             options: Options::default(),
             runs,
-            load_before: load_average(),
+            start: Start::now(),
             measured: Vec::new(),
         }
     }
@@ -78,17 +81,6 @@ impl Report {
         measured.chain(planned).collect()
     }
 
-    /// CPU and throughput of a variant of the product, relative to the product with the first chunk size.
-    fn variant_ratios(&self, variant: Subject) -> Option<(f64, f64)> {
-        self.ratios(variant, self.products().next()?)
-    }
-
-    /// The product's time until the end of the first read, relative to the baseline's.
-    fn first_read_ratio(&self) -> Option<f64> {
-        // The baseline's relative throughput is the product's relative time.
-        Some(self.variant_ratios(Subject::Baseline)?.1)
-    }
-
     fn tls_cpu_ratio(&self) -> Option<f64> {
         let both_ends = |side| {
             self.median(side, |s| {
@@ -112,9 +104,12 @@ impl Report {
         }
     }
 
+    fn samples(&self, side: Subject) -> impl Iterator<Item = &Sample> {
+        self.measured.iter().filter_map(move |samples| samples.get(&side))
+    }
+
     fn median(&self, side: Subject, of: impl Fn(&Sample) -> f64) -> Option<f64> {
-        let samples = self.measured.iter().filter_map(|m| m.get(&side));
-        median_and_worst(samples.map(of)).map(|(median, _)| median)
+        median(self.samples(side).map(of))
     }
 
     /// Median CPU per GiB and throughput of `side`, relative to `other`. `None` if either was not measured.
@@ -133,243 +128,131 @@ impl Report {
         })
     }
 
-    /// Returns one message for each missed target.
-    pub fn broken(&self) -> Vec<String> {
-        let (max_cpu, min_throughput) = self.limits();
-        let mut broken = Vec::new();
-        for side in self.products() {
-            let name = side.name();
-            let samples = self.measured.iter().filter_map(|m| m.get(&side));
-            let rss_mib = samples.map(|s| s.peak_rss_bytes >> 20).max().unwrap_or(0);
-            if rss_mib > RSS_MIB {
-                broken.push(format!(
-                    "{name}: the receiver had {rss_mib} MiB resident, at most {RSS_MIB} is wanted"
-                ));
-            }
-            let Some((cpu, throughput)) = self.floor_ratios(side) else {
-                continue;
-            };
-            if cpu > max_cpu {
-                broken.push(format!(
-                    "{name}: the receiver's CPU is {cpu:.2} times the floor's, at most {max_cpu} is wanted"
-                ));
-            }
-            if throughput < min_throughput {
-                broken.push(format!(
-                    "{name}: the throughput is {throughput:.2} times the floor's, at least {min_throughput} is wanted"
-                ));
-            }
-            if let Some((cpu, _)) = self.ratios(side, Subject::Store)
-                && self.is_direct()
-                && cpu >= 1.0
-            {
-                broken.push(format!(
-                    "{name}: the receiver's CPU is {cpu:.2} times Mooncake Store's; the target is below 1"
-                ));
-            }
-            if let Some((_, throughput)) = self.ratios(side, Subject::Xrdcp)
-                && self.is_direct()
-                && throughput <= 1.0
-            {
-                broken.push(format!(
-                    "{name}: the throughput is {throughput:.2} times xrdcp's; the target is above 1"
-                ));
-            }
+    /// Returns the results so far, with their targets.
+    pub fn summary(&self) -> Summary {
+        let parameters = json!({
+            "planned_runs": self.runs,
+            "size_bytes": self.setup.size_bytes,
+            "streams": self.setup.streams,
+            "direct_floor_streams": self.setup.streams * DIRECT_STREAMS_FACTOR,
+            "folders": if self.setup.memory { "memory" } else { "disk" },
+            "direct_io": self.options.direct_io.name(),
+            "disk_limit_bytes_per_s": self.options.disk_bytes_per_s,
+            "write_delay_s": self.options.write_delay.as_secs_f64(),
+            "sync_delay_s": self.options.sync_delay.as_secs_f64(),
+        });
+        let mut summary = Summary::new(self.start, parameters);
+        summary
+            .rows
+            .extend(self.sides().into_iter().map(|side| self.row(side)));
+        for product in self.products() {
+            summary.rows.extend(self.product_comparisons(product));
         }
-        if let Some(cpu) = self.tls_cpu_ratio().filter(|cpu| *cpu > TLS_CPU) {
-            broken.push(format!(
-                "with TLS, both ends take {cpu:.2} times the cipher floor's CPU; the target is {TLS_CPU}"
-            ));
+        if let Some(product) = self.products().next() {
+            summary.rows.extend(self.variant_comparisons(product));
         }
-        if let Some((_, throughput)) = self.variant_ratios(Subject::Tls)
-            && throughput < TLS_THROUGHPUT
-        {
-            broken.push(format!(
-                "TLS has {throughput:.2} times the plaintext throughput; the target is {TLS_THROUGHPUT}"
-            ));
-        }
-        if let Some((_, throughput)) = self.variant_ratios(Subject::Delayed)
-            && throughput < DELAYED_THROUGHPUT
-        {
-            broken.push(format!(
-                "with delays, the throughput is {throughput:.2} times the undelayed one; the target is {DELAYED_THROUGHPUT}"
-            ));
-        }
-        if let Some(ratio) = self.first_read_ratio()
-            && ratio > FIRST_READ
-        {
-            broken.push(format!(
-                "the first read ends after {ratio:.3} times the baseline's time; the target is {FIRST_READ}"
-            ));
-        }
-        broken
-    }
-
-    /// Formats the report as text with a table.
-    pub fn text(&self) -> String {
-        let mut table = table(&[
-            "receiver",
-            "runs",
-            "user",
-            "system",
-            "softirq",
-            "CPU s/GiB",
-            "s",
-            "MiB/s",
-            "RSS MiB",
-            "sender's CPU",
-            "RSS",
-        ]);
-        let number = |n: Option<f64>, digits: usize| n.map_or("–".into(), |n| format!("{n:.digits$}"));
-        for side in self.sides() {
-            let gib = self.gib(side);
-            let samples = || self.measured.iter().filter_map(|m| m.get(&side));
-            let per_gib = |what: fn(&Sample) -> f64| number(self.median(side, what).map(|s| s / gib), 3);
-            let mib = |bytes: Option<u64>| bytes.map_or("–".into(), |bytes| (bytes >> 20).to_string());
-            let took = self.median(side, |s| s.took_s);
-            let sender = median_and_worst(samples().filter_map(|s| Some(s.sender?.cpu_s / gib)));
-            let runs = match samples().count() {
-                all if all == self.runs => all.to_string(),
-                some => format!("{some} of {}", self.runs),
-            };
-            let numbers = [
-                runs,
-                per_gib(|s| s.cpu.user_s),
-                per_gib(|s| s.cpu.system_s),
-                per_gib(|s| s.cpu.softirq_s),
-                per_gib(|s| s.cpu.total_s()),
-                number(took, 2),
-                number(took.map(|s| gib * 1024.0 / s), 0),
-                mib(samples().map(|s| s.peak_rss_bytes).max()),
-                number(sender.map(|(median, _)| median), 3),
-                mib(samples().filter_map(|s| Some(s.sender?.peak_rss_bytes)).max()),
-            ];
-            let mut cells = vec![Cell::new(side.name())];
-            cells.extend(numbers.map(right));
-            table.add_row(cells);
-        }
-        let (max_cpu, min_throughput) = self.limits();
-        let mut text = format!("{table}\n");
-        for side in self.products() {
-            if let Some((cpu, throughput)) = self.floor_ratios(side) {
-                let floor = if self.is_direct() { "better floor" } else { "floor" };
-                text += &format!(
-                    "{} by the {floor}: CPU {cpu:.2} (at most {max_cpu} is wanted), throughput {throughput:.2} (at least \
-                     {min_throughput})\n",
-                    side.name()
-                );
-            }
-            for peer in [Subject::Store, Subject::Xrdcp] {
-                if let Some((cpu, throughput)) = self.ratios(side, peer) {
-                    let (side, peer) = (side.name(), peer.tool());
-                    text += &format!("{side} by {peer}: CPU {cpu:.2}, throughput {throughput:.2}\n");
-                }
-            }
-        }
-        if let Some((_, throughput)) = self.variant_ratios(Subject::Delayed) {
-            text += &format!(
-                "with {:?} per write and {:?} per sync: throughput {throughput:.2} (at least {DELAYED_THROUGHPUT})\n",
-                self.options.write_delay, self.options.sync_delay
-            );
-        }
-        if let Some(ratio) = self.first_read_ratio() {
-            text += &format!(
-                "time until the end of the first read, relative to the baseline: {ratio:.3} (at most {FIRST_READ})\n"
-            );
-        }
-        if let Some((cpu, throughput)) = self.variant_ratios(Subject::Tls) {
-            text += &format!(
-                "TLS relative to plaintext: CPU {cpu:.2}, throughput {throughput:.2} (at least {TLS_THROUGHPUT})\n"
-            );
-        }
-        if let Some(cpu) = self.tls_cpu_ratio() {
-            text +=
-                &format!("TLS relative to the cipher floor: CPU of both ends {cpu:.2} (at most {TLS_CPU})\n");
-        }
-        text += &format!(
-            "medians, seconds of CPU per GiB; softirq is that of the whole machine; RSS is the largest of all runs. {} MiB; the \
-             floor has {} streams, the direct floor {}; direct I/O {}; folders {}.\n{} cores; load average {:.2} before, {:.2} after.\n",
-            self.setup.size_bytes >> 20,
-            self.setup.streams,
-            self.setup.streams * DIRECT_STREAMS_FACTOR,
-            self.options.direct_io.name(),
-            if self.setup.memory {
-                "in memory"
-            } else {
-                "on the disk"
-            },
-            cores(),
-            self.load_before,
-            load_average(),
+        summary.notes.push(
+            "Times are medians, and softirq is that of the whole machine. RSS is the largest of all runs."
+                .into(),
         );
-        if let Some(rate) = self.options.disk_bytes_per_s {
-            text += &format!("the receiver's disk is throttled to {}/s.\n", size_text(rate));
-        }
         if self.sides().contains(&Subject::Store) {
-            text += &format!(
-                "mooncake store: its get over TCP from memory into memory, of at most {}; it checks no digest and writes no file.\n",
+            summary.notes.push(format!(
+                "mooncake store: its get over TCP from memory into memory, of at most {}; it checks no digest and \
+                 writes no file.",
                 size_text(store::MAX_BYTES)
-            );
+            ));
         }
-        for what in self.broken() {
-            text += &format!("DOES NOT HOLD: {what}\n");
-        }
-        text
+        summary
     }
 
-    /// Formats the report as JSON: one object per run and subject, and one with the ratios for each chunk size.
-    pub fn json_lines(&self) -> Vec<Value> {
-        let mut lines = Vec::new();
-        for (side, sample) in self.measured.iter().flatten() {
-            let gib = self.gib(*side);
-            lines.push(json!({
-                "kind": "loopback",
-                "tool": side.tool(),
-                "followers": 1,
-                "size_bytes": side.size_bytes(&self.setup),
-                "chunk_bytes": side.chunk_bytes(),
-                "user_s_per_gib": sample.cpu.user_s / gib,
-                "system_s_per_gib": sample.cpu.system_s / gib,
-                "softirq_s_per_gib": sample.cpu.softirq_s / gib,
-                "cpu_s_per_gib": sample.cpu.total_s() / gib,
-                "makespan_s": sample.took_s,
-                "peak_rss_bytes": sample.peak_rss_bytes,
-                "sender_cpu_s_per_gib": sample.sender.map(|s| s.cpu_s / gib),
-                "sender_peak_rss_bytes": sample.sender.map(|s| s.peak_rss_bytes),
-            }));
-        }
-        for side in self.products() {
-            let (floor, store) = (self.floor_ratios(side), self.ratios(side, Subject::Store));
-            let throughput = |ratios: Option<(f64, f64)>| ratios.map(|(_, throughput)| throughput);
-            lines.push(json!({
-                "kind": "compared",
-                "tool": side.tool(),
-                "runs": self.measured.len(),
-                "size_bytes": self.setup.size_bytes,
-                "chunk_bytes": side.chunk_bytes(),
-                "streams": self.setup.streams,
-                "folders": if self.setup.memory { "memory" } else { "disk" },
-                "cpu_ratio": floor.map(|(cpu, _)| cpu),
-                "throughput_ratio": throughput(floor),
-                "cpu_ratio_to_store": store.map(|(cpu, _)| cpu),
-                "throughput_ratio_to_store": throughput(store),
-                "tls_cpu_ratio": self.tls_cpu_ratio(),
-                "tls_throughput_ratio": throughput(self.variant_ratios(Subject::Tls)),
-                "throughput_ratio_to_xrdcp": throughput(self.ratios(side, Subject::Xrdcp)),
-                "delayed_throughput_ratio": throughput(self.variant_ratios(Subject::Delayed)),
-                "first_read_ratio": self.first_read_ratio(),
-                "direct_io": self.options.direct_io.name(),
-                "disk_limit_bytes_per_s": self.options.disk_bytes_per_s,
-                "write_delay_s": self.options.write_delay.as_secs_f64(),
-                "sync_delay_s": self.options.sync_delay.as_secs_f64(),
-                "cores": cores(),
-                "load_average_before": self.load_before,
-                "load_average_after": load_average(),
-                "does_not_hold": self.broken(),
-            }));
-        }
-        lines
+    fn row(&self, side: Subject) -> Row {
+        let gib = self.gib(side);
+        let per_gib = |name, seconds: fn(&Sample) -> f64| {
+            Measurement::new(name, self.median(side, |s| seconds(s) / gib))
+        };
+        let took_s = self.median(side, |s| s.took_s);
+        let rss_mib = self.samples(side).map(|s| s.peak_rss_bytes >> 20).max();
+        let senders = || self.samples(side).filter_map(|s| s.sender);
+        Row::new("loopback")
+            .label("receiver", side.name())
+            .with([
+                Measurement::count("runs", self.samples(side).count() as u64),
+                per_gib("user_s_per_gib", |s| s.cpu.user_s),
+                per_gib("system_s_per_gib", |s| s.cpu.system_s),
+                per_gib("softirq_s_per_gib", |s| s.cpu.softirq_s),
+                per_gib("cpu_s_per_gib", |s| s.cpu.total_s()),
+                Measurement::new("makespan_s", took_s),
+                Measurement::new("mib_per_s", took_s.map(|s| gib * 1024.0 / s)),
+                Measurement::count("peak_rss_mib", rss_mib).target(AtMost(RSS_MIB)),
+                Measurement::new("sender_cpu_s_per_gib", median(senders().map(|s| s.cpu_s / gib))),
+                Measurement::count(
+                    "sender_peak_rss_mib",
+                    senders().map(|s| s.peak_rss_bytes >> 20).max(),
+                ),
+            ])
+            .json_only("tool", side.tool())
+            .json_only("chunk_bytes", side.chunk_bytes())
+            .json_only("size_bytes", side.size_bytes(&self.setup))
+            .json_only("samples", json!(Vec::from_iter(self.samples(side))))
+            .judged_if(matches!(side, Subject::Product { .. }))
     }
+
+    /// Compares Mooncake with the floor and with the other tools. Those tools set targets only with direct I/O.
+    fn product_comparisons(&self, product: Subject) -> impl Iterator<Item = Row> {
+        let (max_cpu, min_throughput) = self.limits();
+        let floor = if self.is_direct() { "better floor" } else { "floor" };
+        let to_floor = self.floor_ratios(product).map(|ratios| {
+            let targets = (Some(AtMost(max_cpu)), Some(AtLeast(min_throughput)));
+            comparison(product, floor).with(ratio_measurements(ratios, targets))
+        });
+        let to_store = self.compare(product, Subject::Store, (Some(Below(1.0)), None));
+        let to_xrdcp = self.compare(product, Subject::Xrdcp, (None, Some(Above(1.0))));
+        let to_tools = [to_store, to_xrdcp].into_iter().flatten();
+        to_floor
+            .into_iter()
+            .chain(to_tools.map(|row| row.judged_if(self.is_direct())))
+    }
+
+    /// Compares the runs with TLS, with delays and of another release with `product`, which has the same chunk size.
+    fn variant_comparisons(&self, product: Subject) -> impl Iterator<Item = Row> {
+        let tls = self.compare(Subject::Tls, product, (None, Some(AtLeast(TLS_THROUGHPUT))));
+        let cipher = self.tls_cpu_ratio().map(|ratio| {
+            let cpu = Measurement::new("both_ends_cpu_ratio", ratio).target(AtMost(TLS_CPU));
+            comparison(Subject::Tls, Subject::CipherFloor.tool()).with([cpu])
+        });
+        let delayed = self.compare(
+            Subject::Delayed,
+            product,
+            (None, Some(AtLeast(DELAYED_THROUGHPUT))),
+        );
+        // The baseline's relative throughput is the product's relative time.
+        let baseline = self.ratios(Subject::Baseline, product).map(|(_, ratio)| {
+            let time = Measurement::new("first_read_ratio", ratio).target(AtMost(FIRST_READ));
+            comparison(product, Subject::Baseline.tool()).with([time])
+        });
+        [tls, cipher, delayed, baseline].into_iter().flatten()
+    }
+
+    fn compare(&self, side: Subject, other: Subject, targets: RatioTargets) -> Option<Row> {
+        let ratios = self.ratios(side, other)?;
+        Some(comparison(side, other.tool()).with(ratio_measurements(ratios, targets)))
+    }
+}
+
+/// The targets for the relative CPU time and for the relative throughput.
+type RatioTargets = (Option<Target>, Option<Target>);
+
+fn comparison(side: Subject, against: &str) -> Row {
+    Row::new("compared")
+        .label("receiver", side.name())
+        .label("against", against)
+}
+
+fn ratio_measurements((cpu, throughput): (f64, f64), targets: RatioTargets) -> [Measurement; 2] {
+    [
+        Measurement::new("cpu_ratio", cpu).target(targets.0),
+        Measurement::new("throughput_ratio", throughput).target(targets.1),
+    ]
 }
 
 #[cfg(test)]
@@ -409,34 +292,33 @@ mod tests {
         report
     }
 
+    /// The first JSON line in which `field` has this value.
+    fn line(report: &Report, field: &str, value: &str) -> serde_json::Value {
+        let mut lines = report.summary().json_lines().into_iter();
+        lines.find(|line| line[field] == value).expect("a matching line")
+    }
+
     #[test]
     fn report_compares_mooncake_medians_with_those_of_the_minimal_receiver() {
         let good = (sample(2.0, 1.0), sample(2.2, 1.8));
         let outlier = (sample(2.0, 1.0), sample(9.0, 9.0));
         let all = report(&[good, outlier, good]);
-        assert_eq!(all.broken(), Vec::<String>::new());
-        let text = all.text();
-        assert!(
-            text.contains("3 of 5") && text.contains("CPU 1.40") && text.contains("throughput 0.91"),
-            "{text}"
-        );
-        let lines = all.json_lines();
-        assert_eq!(lines.len(), 7);
-        assert_eq!(lines[0]["cpu_s_per_gib"], 1.0);
+        assert_eq!(all.summary().missed(), Vec::<String>::new());
+        let floor = line(&all, "tool", "floor");
+        assert_eq!([&floor["runs"], &floor["cpu_s_per_gib"]], [3.0, 1.0]);
+        let compared = line(&all, "against", "floor");
         assert_eq!(
-            (&lines[0]["tool"], &lines[1]["tool"]),
-            (&json!("floor"), &json!("mooncake"))
+            [&compared["cpu_ratio"], &compared["throughput_ratio"]],
+            [1.4, 2.0 / 2.2]
         );
-        assert_eq!(lines[6]["cpu_ratio"], 1.4);
-        assert_eq!(lines[6]["cpu_ratio_to_store"], Value::Null);
-        assert_eq!(report(&[outlier]).broken().len(), 2);
+        assert_eq!(report(&[outlier]).summary().missed().len(), 2);
         let whole_chunk = Sample {
             peak_rss_bytes: 1 << 30,
             ..good.1
         };
-        assert!(report(&[(good.0, whole_chunk)]).broken()[0].contains("1024 MiB resident"));
-        assert_eq!(report(&[]).broken().len(), 0);
-        assert!(report(&[]).text().contains("0 of 5"));
+        assert!(report(&[(good.0, whole_chunk)]).summary().missed()[0].contains("peak_rss_mib is 1024"));
+        assert_eq!(report(&[]).summary().missed().len(), 0);
+        assert_eq!(line(&report(&[]), "tool", "floor")["runs"], 0);
     }
 
     /// The missed targets when the floor and the product each take 2 s and 2 CPU seconds.
@@ -445,15 +327,15 @@ mod tests {
         report.options.direct_io = direct_io;
         report.setup.size_bytes = size_gib << 30;
         report.measured[0].insert(other, sample(took_s, cpu_s - 1.0));
-        report.broken()
+        report.summary().missed()
     }
 
     #[test]
     fn direct_io_cpu_and_throughput_are_compared_with_the_better_baseline_transfer() {
         let missed = |mode, took_s, cpu_s| missed(mode, 2, Subject::DirectFloor, took_s, cpu_s);
         assert!(missed(DirectIo::On, 1.91, 1.55).is_empty());
-        assert!(missed(DirectIo::On, 9.0, 1.5)[0].contains("CPU is 1.33"));
-        assert!(missed(DirectIo::On, 1.88, 9.0)[0].contains("throughput is 0.94"));
+        assert!(missed(DirectIo::On, 9.0, 1.5)[0].contains("cpu_ratio is 1.33"));
+        assert!(missed(DirectIo::On, 1.88, 9.0)[0].contains("throughput_ratio is 0.94"));
         assert!(missed(DirectIo::Auto, 1.0, 1.0).is_empty());
     }
 
@@ -493,39 +375,28 @@ mod tests {
             ..sample(9.0, 1.0)
         };
         all.measured[0].insert(large, slow);
-        let broken = all.broken();
+        let broken = all.summary().missed();
         assert!(
-            broken.len() == 1 && broken[0].contains("chunks of 1 GiB: the throughput"),
+            broken.len() == 1 && broken[0].contains("chunks of 1 GiB, against=floor: throughput_ratio"),
             "{broken:?}"
         );
-        assert!(
-            all.text().contains("0.250") && all.text().contains("77"),
-            "{}",
-            all.text()
-        );
-        let lines = all.json_lines();
-        assert_eq!(lines.len(), 5);
-        assert_eq!(lines[2]["sender_cpu_s_per_gib"], 0.25);
+        let row = line(&all, "receiver", &large.name());
         assert_eq!(
-            (&lines[3]["cpu_ratio"], &lines[4]["chunk_bytes"]),
-            (&json!(1.0), &json!(1 << 30))
+            [&row["sender_cpu_s_per_gib"], &row["sender_peak_rss_mib"]],
+            [0.25, 77.0]
         );
     }
 
     #[test]
     fn mooncake_store_is_reported_but_sets_no_target_without_direct_io() {
         let mut asked = report(&[(sample(2.0, 1.0), sample(2.0, 1.0))]);
-        assert!(!asked.text().contains("mooncake store"));
+        assert!(!asked.summary().text().contains("mooncake store"));
         asked.measured[0].insert(Subject::Store, sample(0.5, 3.0));
-        let text = asked.text();
-        assert!(
-            text.contains("by mooncake store: CPU 0.50, throughput 0.25"),
-            "{text}"
+        let compared = line(&asked, "against", "mooncake store");
+        assert_eq!(
+            [&compared["cpu_ratio"], &compared["throughput_ratio"]],
+            [0.5, 0.25]
         );
-        let lines = asked.json_lines();
-        assert_eq!(lines[2]["tool"], "mooncake store");
-        assert_eq!(lines[3]["cpu_ratio_to_store"], 0.5);
-        assert_eq!(lines[3]["throughput_ratio_to_store"], 0.25);
-        assert_eq!(asked.broken(), Vec::<String>::new());
+        assert_eq!(asked.summary().missed(), Vec::<String>::new());
     }
 }

@@ -8,15 +8,14 @@ use super::{Cpu, RECEIVER, SEED};
 use crate::{
     model::sha256_file,
     process::{Process, disk_read_bytes},
+    report::{Measurement, Row, Start, Summary, Target, mib},
     testbed::{Testbed, TestbedOptions, thin_disk},
 };
 use anyhow::{Context, Result, bail, ensure};
 use mooncake_client::budget::MemoryBudget;
 use mooncake_proto::manifest::block_size_for;
-use serde::Serialize;
 use serde_json::{Value, json};
 use std::{
-    fmt,
     fs::File,
     os::unix::fs::FileExt,
     path::Path,
@@ -101,7 +100,7 @@ impl SparseModel {
     }
 }
 
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Default)]
 struct NodeUsage {
     /// The node's total CPU seconds, before and after its restart.
     cpu_s: f64,
@@ -123,56 +122,27 @@ impl NodeUsage {
         self.read_bytes = disk_read_bytes(pid)?;
         Ok(())
     }
-}
 
-/// The result of [`measure`].
-#[derive(Debug, Serialize)]
-pub struct Report {
-    size_bytes: u64,
-    took_s: f64,
-    budget_bytes: u64,
-    /// The usage of the seed, and then of the target.
-    nodes: [NodeUsage; 2],
-}
-
-impl Report {
-    /// Whether both nodes were killed, and kept to the limits on memory and rereads.
-    pub fn holds(&self) -> bool {
-        self.nodes.iter().all(|node| {
-            let reread = node.read_bytes.saturating_sub(node.served_bytes) as f64;
-            node.had_bytes > 0
-                && node.peak_rss_bytes <= self.budget_bytes
-                && reread <= MAX_REREAD * node.had_bytes as f64
-        })
-    }
-}
-
-impl fmt::Display for Report {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    /// The node must have been killed, and must have kept to the limits on memory and rereads.
+    fn row(&self, node: &str, size_bytes: u64, budget_bytes: u64) -> Row {
         let gib = |bytes: u64| bytes as f64 / GIB;
-        writeln!(f, "{:.1} GiB in {:.0} s", gib(self.size_bytes), self.took_s)?;
-        for (name, node) in ["seed", "target"].iter().zip(&self.nodes) {
-            writeln!(
-                f,
-                "{name}: {:.2} CPU s/GiB, {} MiB RSS; killed at {:.1} GiB, then read {:.1} and served {:.1}",
-                node.cpu_s / gib(self.size_bytes),
-                node.peak_rss_bytes >> 20,
-                gib(node.had_bytes),
-                gib(node.read_bytes),
-                gib(node.served_bytes),
-            )?;
-        }
-        let verdict = if self.holds() { "holds" } else { "DOES NOT HOLD" };
-        write!(
-            f,
-            "{verdict}: each node was killed, took at most {} MiB, and read at most {MAX_REREAD} times what it had plus what it served",
-            self.budget_bytes >> 20
-        )
+        let reread_gib = gib(self.read_bytes.saturating_sub(self.served_bytes));
+        Row::new("node").label("node", node).with([
+            Measurement::new("cpu_s_per_gib", self.cpu_s / gib(size_bytes)),
+            Measurement::new("peak_rss_mib", mib(self.peak_rss_bytes))
+                .target(Target::AtMost(mib(budget_bytes))),
+            Measurement::new("killed_at_gib", gib(self.had_bytes)).target(Target::Above(0.0)),
+            Measurement::new("then_read_gib", gib(self.read_bytes)),
+            Measurement::new("then_served_gib", gib(self.served_bytes)),
+            Measurement::new("reread_gib", reread_gib)
+                .target(Target::AtMost(MAX_REREAD * gib(self.had_bytes))),
+        ])
     }
 }
 
 /// Runs the job once. With `with_sha256`, the manifest declares each file's digest.
-pub async fn measure(size_bytes: u64, files: u64, with_sha256: bool) -> Result<Report> {
+pub async fn measure(size_bytes: u64, files: u64, with_sha256: bool) -> Result<Summary> {
+    let start = Start::now();
     let file_bytes = size_bytes.div_ceil(files).next_multiple_of(PAGE_BYTES as u64);
     let model = SparseModel { files, file_bytes };
     let size_bytes = model.size_bytes();
@@ -247,10 +217,12 @@ pub async fn measure(size_bytes: u64, files: u64, with_sha256: bool) -> Result<R
         model.check(Path::new(path.context("the copy has no path")?))?;
     }
     bed.finish();
-    Ok(Report {
-        size_bytes,
-        took_s,
-        budget_bytes: MemoryBudget::detect().bytes(),
-        nodes,
-    })
+    let mut summary = Summary::new(start, json!({"size_bytes": size_bytes, "files": files}));
+    summary.rows = vec![Row::new("job").with([Measurement::new("took_s", took_s)])];
+    for (name, usage) in ["seed", "target"].into_iter().zip(&nodes) {
+        summary
+            .rows
+            .push(usage.row(name, size_bytes, MemoryBudget::detect().bytes()));
+    }
+    Ok(summary)
 }

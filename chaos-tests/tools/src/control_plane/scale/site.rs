@@ -12,7 +12,7 @@ use crate::{
     cluster::{Cluster, ClusterOptions},
     loopback::Cpu,
     process::binary_path,
-    report::median_and_worst,
+    report::median,
 };
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -285,7 +285,7 @@ impl Site {
             .extend(samples.into_iter().map(|(line, took_ms)| Timing {
                 operation: line.trim_start_matches("! ").into(),
                 is_listing: line.starts_with('!'),
-                ms: median_and_worst(took_ms).expect("there were rounds").0,
+                ms: median(took_ms).expect("there were rounds"),
             }));
         Ok(())
     }
