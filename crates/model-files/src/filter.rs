@@ -12,9 +12,6 @@ use mooncake_proto::{
 };
 use std::collections::BTreeSet;
 
-/// Code of the warning that `.git` or `.cache/huggingface` was skipped.
-pub const METADATA_SKIPPED: &str = WarningCode::MetadataSkipped.name();
-
 const METADATA: [&str; 2] = [".git", ".cache/huggingface"];
 const MAX_PATTERNS: usize = 1024;
 const MAX_PATTERN_BYTES: usize = 4096;

@@ -15,7 +15,7 @@ pub mod signature;
 mod spec;
 pub mod uses;
 
-pub use filter::{Filter, METADATA_SKIPPED};
+pub use filter::Filter;
 pub use layout::{
     complete::{broken_file, check_model, is_broken, is_incomplete, is_weights, lacks_shards},
     declarations::{Declarations, Read},

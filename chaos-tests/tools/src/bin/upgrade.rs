@@ -27,10 +27,8 @@ const BLOCK_BYTES: u64 = 256 << 10;
 const WEIGHTS: &str = "weights.bin";
 /// The name of the pin, which is also the id of its model.
 const PIN: &str = "chat";
-/// The cluster version of the last release. Only that release must allow a rolling upgrade.
-const LAST_RELEASE_VERSION: u32 = 22;
-/// The flag that holds the cluster version low enough for a return to 0.5.0.
-const OLD_HOLD: &str = "--max-cluster-version=18";
+/// The flag that holds the cluster version low enough for a return to 0.6.0.
+const OLD_HOLD: &str = "--max-cluster-version=21";
 
 /// Upgrades a cluster after a full stop.
 ///
@@ -54,14 +52,13 @@ async fn main() -> Result<()> {
     build_product()?;
     let version = stop_and_upgrade(&args.old, None).await?;
     println!("passed: a full stop at cluster version {version}");
-    if version == u64::from(MIN_CLUSTER_VERSION) {
-        stop_and_upgrade(&args.old, Some(OLD_HOLD)).await?;
-        yield_to_old_hold(&args.old).await?;
-        println!("passed: clusters with {OLD_HOLD}");
-    }
-    if version < u64::from(LAST_RELEASE_VERSION) {
+    // Only the last release must allow a rolling upgrade.
+    if version < u64::from(MIN_CLUSTER_VERSION) {
         return Ok(());
     }
+    stop_and_upgrade(&args.old, Some(OLD_HOLD)).await?;
+    yield_to_old_hold(&args.old).await?;
+    println!("passed: clusters with {OLD_HOLD}");
     for order in [[MASTER, CLIENT], [CLIENT, MASTER]] {
         let mut bed = Bed::start(&args.old, ClusterOptions::calm()).await?;
         roll(&mut bed, &args.old, order).await?;
@@ -530,9 +527,7 @@ async fn stop_and_upgrade(old: &Path, hold: Option<&str>) -> Result<u64> {
     if version < u64::from(MIN_CLUSTER_VERSION) && hold.is_none() {
         let client = &mut bed.cluster.clients[0];
         client.start()?;
-        client
-            .wait_log("Upgrade the whole cluster to 0.6.0 first", DEADLINE)
-            .await?;
+        client.wait_log("one release at a time", DEADLINE).await?;
         client.kill();
     }
     for client in &mut bed.cluster.clients {
@@ -560,7 +555,7 @@ async fn yield_to_old_hold(old: &Path) -> Result<()> {
     let mut bed = Bed::prepare(old, ClusterOptions::calm()).await?;
     bed.cluster.masters[2].args_mut().push(OLD_HOLD.into());
     bed.cluster.start_all().await?;
-    bed.wait_cluster_version(18).await?;
+    bed.wait_cluster_version(21).await?;
     let master = &mut bed.cluster.masters[0];
     master.terminate(DEADLINE).await?;
     master.set_program(binary_path(MASTER)?);
@@ -570,11 +565,11 @@ async fn yield_to_old_hold(old: &Path) -> Result<()> {
         let _ = bed.ctl(old, &["cluster", "transfer", "1"]);
         Ok(bed.cluster.masters[0]
             .log()
-            .contains("master 3 holds the cluster at version 18"))
+            .contains("master 3 holds the cluster at version 21"))
     })
     .await?;
     bed.distribute("held", "held", 0).await?;
-    ensure!(bed.cluster_version().await? == 18);
+    ensure!(bed.cluster_version().await? == 21);
     bed.cluster.endpoints.swap(0, 1);
     let readiness = bed
         .cluster
@@ -629,7 +624,7 @@ async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
         let version = if new_masters == 3 {
             SUPPORTED_CLUSTER_VERSION
         } else {
-            LAST_RELEASE_VERSION
+            MIN_CLUSTER_VERSION
         };
         bed.wait_cluster_version(version).await?;
 

@@ -60,9 +60,6 @@ struct Engine {
     host: Host,
     /// Whether every reload of this engine fails.
     is_broken: bool,
-    /// Whether it runs `follow` of release 0.6.0, which does not report a single failed health check, gives no late
-    /// verdict, and never abandons a turn.
-    is_old: bool,
     min_healthy: Duration,
     phase: Phase,
     /// The engine's health checks fail until this time, whichever version it has loaded.
@@ -209,9 +206,6 @@ impl Engine {
             true,
             None,
         );
-        if self.is_old {
-            return;
-        }
         if was_failing {
             report.status = EngineStatus::Unreachable;
             report.has_failed |= running.is_some() && report.model_ref == report.wanted;
@@ -228,7 +222,7 @@ impl Engine {
         }
         report.availability = Some(match report.availability() {
             _ if report.model_ref.is_none() => Starting,
-            Unavailable if !self.is_old => Unavailable,
+            Unavailable => Unavailable,
             _ => Reloading,
         });
         (report.status, memory.failing, memory.passing) = (EngineStatus::Loading, None, None);
@@ -292,7 +286,7 @@ impl Engine {
 
     fn blame_version(&mut self) {
         let memory = &mut self.memory;
-        memory.has_died |= !self.is_old && memory.given.is_some() && memory.given == self.report.wanted;
+        memory.has_died |= memory.given.is_some() && memory.given == self.report.wanted;
     }
 
     /// Ends the running turn once the engine has proved healthy or dead, or the ticket was withdrawn.
@@ -333,8 +327,7 @@ impl Engine {
 
     fn describe(&mut self) {
         let (running, report, memory) = (self.running(), &mut self.report, &mut self.memory);
-        let shows_failure =
-            memory.failing.is_some() && (!self.is_old || report.availability() == Unavailable);
+        let shows_failure = memory.failing.is_some();
         report.has_failed = memory.has_failed_load || memory.has_died;
         report.status = match self.phase {
             Phase::Down { .. } => EngineStatus::Unreachable,
@@ -356,7 +349,6 @@ impl Fleet {
             number,
             host,
             is_broken: random_bool(0.05),
-            is_old: random_bool(0.2),
             min_healthy,
             phase: Phase::Absent { until: within(4000) },
             sick_until: Duration::ZERO,
