@@ -49,6 +49,7 @@ mod descriptors;
 mod direct;
 pub(crate) mod durable;
 mod error;
+mod fault;
 mod fences;
 mod finished;
 mod flush;
@@ -82,6 +83,7 @@ mod sync;
 mod testing;
 #[cfg(test)]
 mod tests;
+mod trash;
 mod tree;
 mod types;
 mod usage;
@@ -359,7 +361,7 @@ impl Store {
         };
         if copy.close("it was removed") {
             self.inner.copies.lock().remove(model);
-            recover::discard(&self.inner.context, copy.layout.staging_path())?;
+            trash::discard(&self.inner.context.own, copy.layout.staging_path())?;
             self.inner.context.bump();
         }
         Ok(())

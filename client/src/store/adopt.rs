@@ -5,12 +5,7 @@
 //! that differs fails the transfer, and the directory stays as it was.
 
 use super::{
-    LocalCopy, StoreError,
-    check::Pace,
-    descriptors::Access,
-    records::DirectoryIdentity,
-    recover::{self, Fault},
-    tree,
+    LocalCopy, StoreError, check::Pace, descriptors::Access, fault::Fault, records::DirectoryIdentity, tree,
     version::Stamp,
 };
 use crate::checksum;
@@ -50,7 +45,7 @@ pub(super) fn survey(path: &Path, manifest: &Manifest) -> Result<Option<(File, S
     if path.symlink_metadata().is_err() {
         return Ok(None);
     }
-    let dir = recover::open_dir(path).map_err(fault)?;
+    let dir = tree::open_dir(path).map_err(fault)?;
     let mut stamps = Vec::with_capacity(manifest.files.len());
     for file in &manifest.files {
         stamps.push(match tree::metadata(&dir, &file.path) {

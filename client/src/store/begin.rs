@@ -13,7 +13,7 @@ use super::{
     records::StagedRecord,
     recover,
     space::Unallocated,
-    tree,
+    trash, tree,
 };
 use mooncake_proto::{
     digest::Digest,
@@ -125,7 +125,7 @@ impl Store {
                     tracing::info!(model = %new.model, "staging is opened again from its journal");
                 } else {
                     tracing::info!(model = %new.model, "staging of another manifest or layout is removed");
-                    recover::discard(&self.inner.context, copy.layout.staging_path())?;
+                    trash::discard(&self.inner.context.own, copy.layout.staging_path())?;
                 }
                 self.inner.context.bump();
             } else {
@@ -147,7 +147,7 @@ impl Store {
             drop(space);
             // The journal is empty, so nothing is lost.
             copy.close("it could not be prepared");
-            recover::discard(&self.inner.context, copy.layout.staging_path())?;
+            trash::discard(&self.inner.context.own, copy.layout.staging_path())?;
         } else {
             self.inner.copies.lock().insert(new.model.clone(), copy.clone());
             self.inner.context.bump();

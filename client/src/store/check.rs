@@ -9,9 +9,10 @@ use super::{
     checker::{Reason, Ticket},
     crash::broken,
     error::StoreError,
+    fault,
+    fault::Fault,
     local_copy::LocalCopy,
     phase::Finding,
-    recover::{self, Fault},
     state::Place,
     tree,
     version::{Stamp, Version},
@@ -268,9 +269,7 @@ impl LocalCopy {
         result: io::Result<T>,
     ) -> Result<Option<T>, StoreError> {
         match result {
-            Err(error) if recover::is_shortage(&error) => {
-                Err(recover::unexamined(&self.file_path(index))(error))
-            }
+            Err(error) if fault::is_shortage(&error) => Err(fault::unexamined(&self.file_path(index))(error)),
             result => Ok(result.ok()),
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! The store's threads take one block of each copy in turn, so a large model does not delay a small one.
 
-use super::{bulk::Buffer, check::Pace, error::StoreError, local_copy::LocalCopy, recover};
+use super::{bulk::Buffer, check::Pace, error::StoreError, fault, local_copy::LocalCopy};
 use parking_lot::{Condvar, Mutex};
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -203,7 +203,7 @@ impl LocalCopy {
             };
             if !pace(self.layout.block_range(read.1.1).len.into()) {
                 checker.put_back(read);
-                return Err(recover::unexamined(self.final_path())(
+                return Err(fault::unexamined(self.final_path())(
                     io::ErrorKind::Interrupted.into(),
                 ));
             }

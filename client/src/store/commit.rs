@@ -15,9 +15,10 @@ use super::{
     crash::{broken, step},
     descriptors::Access,
     error::{PublishError, StoreError, io_error},
+    fault,
+    fault::Fault,
     local_copy::LocalCopy,
     phase::Finding,
-    recover::{self, Fault},
     state::Place,
     version::{Stamp, Version},
 };
@@ -142,7 +143,7 @@ impl LocalCopy {
         self.check_open()?;
         match progress(self.layout.block_range(block).len.into()) {
             true => Ok(()),
-            false => Err(recover::unexamined(self.final_path())(
+            false => Err(fault::unexamined(self.final_path())(
                 io::ErrorKind::Interrupted.into(),
             )),
         }

@@ -11,12 +11,13 @@ use super::{
     checker::Reason,
     crash::broken,
     error::StoreError,
+    fault,
     local_copy::LocalCopy,
     locks::FinalDirectory,
     phase::{Finding, Phase, Published, RecordUpdate},
     records::{DirectoryIdentity, StagedFile, StagedRecord},
-    recover,
     state::Place,
+    trash,
     version::{Stamp, Version},
 };
 use mooncake_proto::manifest::Seal;
@@ -216,7 +217,8 @@ impl LocalCopy {
             model = %self.model(), path = %self.final_path().display(), why,
             "the model's directory was replaced by one with other content; the node will not repair or delete it"
         );
-        if let Err(error) = recover::move_to_quarantine(&self.context, self.layout.published_record_path()) {
+        if let Err(error) = trash::move_to_quarantine(&self.context.own, self.layout.published_record_path())
+        {
             tracing::error!(%error, "cannot quarantine the record of the replaced model");
         }
         self.close_state(why.to_owned());
@@ -355,7 +357,7 @@ impl LocalCopy {
                     .dir
                     .handle()
                     .metadata()
-                    .map_err(recover::unexamined(&self.directory()))?,
+                    .map_err(fault::unexamined(&self.directory()))?,
             ),
         };
         let path = self.layout.published_record_path();

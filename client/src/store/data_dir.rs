@@ -2,8 +2,8 @@
 
 use super::{
     adopt::Survey,
+    fault::Fault,
     layout::Layout,
-    recover::{self, Fault},
     tree,
     version::{Stamp, Version},
 };
@@ -113,7 +113,7 @@ impl DataDir {
     /// Fails unless this directory is still at `path`.
     pub(super) fn check_at(&self, path: &Path) -> Result<(), Fault> {
         let at = |e| Fault::of(path, e);
-        let there = recover::open_dir(path).and_then(|d| d.metadata()).map_err(at)?;
+        let there = tree::open_dir(path).and_then(|d| d.metadata()).map_err(at)?;
         let ours = self.handle.metadata().map_err(at)?;
         if (there.dev(), there.ino()) != (ours.dev(), ours.ino()) {
             let why = format!("{}: it was replaced by another directory", path.display());
@@ -135,7 +135,7 @@ impl DataDir {
             }
         };
         // Files move from staging to the final directory, so searching in that order finds one during its move.
-        let in_staging = || open(&recover::open_dir(&self.layout.data_path())?);
+        let in_staging = || open(&tree::open_dir(&self.layout.data_path())?);
         match version.is_merged.then(in_staging) {
             Some(Err(error)) if !write && error.kind() == io::ErrorKind::NotFound => open(&self.handle),
             Some(result) => result,

@@ -12,7 +12,7 @@ use super::{
     journal::{Entry, Journal, Recorded},
     layout::{JOURNAL, Layout},
     local_copy::LocalCopy,
-    recover,
+    recover, trash,
 };
 use mooncake_proto::{digest::Digest, ids::ModelRef};
 use std::{
@@ -171,7 +171,7 @@ impl Salvage {
                 .context
                 .own
                 .join(TRASH)
-                .join(recover::unique(Path::new("finished")));
+                .join(trash::unique(Path::new("finished")));
             fs::rename(&from, &path).map_err(io_error("move", &from))?;
             self.0.insert(
                 index,

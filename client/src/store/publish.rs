@@ -16,9 +16,8 @@ use super::{
     local_copy::LocalCopy,
     naming,
     phase::{Phase, Published},
-    recover, remove,
     reuse::Donors,
-    tree,
+    trash, tree,
     version::{Stamp, Version},
 };
 use mooncake_proto::manifest::Seal;
@@ -115,7 +114,7 @@ impl LocalCopy {
     /// Moves one file from staging into the final directory. Only a repair replaces what is there.
     fn merge(&self, version: &Version, is_repair: bool) -> io::Result<()> {
         let (data, path) = (
-            recover::open_dir(&self.layout.data_path())?,
+            tree::open_dir(&self.layout.data_path())?,
             &self.layout.files()[version.index].path,
         );
         let (parent, name) = self.open_parent(version.index)?;
@@ -170,7 +169,7 @@ impl LocalCopy {
         let dir = self.context.own.join(QUARANTINE).join(naming::key(self.model()));
         fs::create_dir_all(&dir)?;
         let path = dir.join(naming::component(&self.layout.files()[index].path));
-        remove::tree(&path)?;
+        trash::remove_tree(&path)?;
         Ok(path)
     }
 

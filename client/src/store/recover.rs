@@ -4,17 +4,19 @@ use super::{
     OWN, QUARANTINE, STAGED, STAGING, TRASH,
     begin::check_layout,
     context::StoreContext,
-    crash::step,
     create_dir,
     damage::Origin,
     data_dir::DataDir,
     durable::{self, ANY_POINTS, Kind, sync_dir},
     error::{RESTORE_OR_EMPTY, StoreError, io_error},
+    fault::{is_elsewhere, unexamined},
     journal::Journal,
     layout::{JOURNAL, Layout, RECORD},
     local_copy::LocalCopy,
     naming,
     records::{DirectoryIdentity, StagedRecord, StagingRecord},
+    trash::{discard, move_to_quarantine, remove},
+    tree::{list, open_dir},
     types::StoreConfig,
 };
 use crate::resources::Resources;
@@ -24,9 +26,8 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File},
     io::{self, Read},
-    path::{Path, PathBuf},
+    path::Path,
     sync::Arc,
-    time::{SystemTime, UNIX_EPOCH},
 };
 
 /// File names in the store's internal directory.
@@ -130,14 +131,6 @@ fn lock(root: &Path, path: &Path) -> Result<File, StoreError> {
     Ok(file)
 }
 
-pub(super) fn list(directory: &Path) -> Result<Vec<PathBuf>, StoreError> {
-    let entries =
-        fs::read_dir(directory).and_then(|all| all.map(|e| Ok(e?.path())).collect::<io::Result<Vec<_>>>());
-    let mut entries = entries.map_err(io_error("list", directory))?;
-    entries.sort();
-    Ok(entries)
-}
-
 /// Recovers the published copies, then those in staging. An entry that cannot be read now stays where it is, until the
 /// next task for its model. It does not affect the others.
 pub(crate) fn copies(context: &Arc<StoreContext>) -> Result<BTreeMap<ModelRef, Arc<LocalCopy>>, StoreError> {
@@ -161,7 +154,7 @@ pub(crate) fn copies(context: &Arc<StoreContext>) -> Result<BTreeMap<ModelRef, A
             Ok(None) => {}
             Err(error @ StoreError::Damaged { .. }) => {
                 tracing::error!(%error, "quarantining a published model's damaged record; the model is not served");
-                if let Err(error) = move_to_quarantine(context, &path) {
+                if let Err(error) = move_to_quarantine(&context.own, &path) {
                     tracing::error!(%error, "cannot quarantine the record");
                 }
             }
@@ -185,10 +178,10 @@ pub(crate) fn copies(context: &Arc<StoreContext>) -> Result<BTreeMap<ModelRef, A
                 found.insert(copy.model().clone(), Arc::new(copy));
                 Ok(())
             }
-            Ok(_) => discard(context, &path),
+            Ok(_) => discard(&context.own, &path),
             Err(error @ StoreError::Damaged { .. }) => {
                 tracing::warn!(%error, "removing a damaged staging directory; its model must be fetched again");
-                discard(context, &path)
+                discard(&context.own, &path)
             }
             Err(error) => {
                 tracing::error!(path = %path.display(), %error, "cannot open a staging directory; skipping it");
@@ -298,113 +291,9 @@ pub(crate) fn staged(
     // A crash may have followed the publishing rename before it was synced.
     sync_dir(copy.final_path().parent().expect("four components"))?;
     if copy.layout.staging_path().exists()
-        && let Err(error) = discard(context, copy.layout.staging_path())
+        && let Err(error) = discard(&context.own, copy.layout.staging_path())
     {
         tracing::warn!(%error, "cannot remove leftover staging");
     }
     Ok(Some(copy))
-}
-
-pub(super) fn open_dir(path: &Path) -> io::Result<File> {
-    use rustix::fs::{Mode, OFlags};
-    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    Ok(rustix::fs::open(path, flags, Mode::empty())?.into())
-}
-
-/// Why the check of a published copy failed.
-#[derive(Debug)]
-pub(crate) enum Fault {
-    /// The copy is missing, unreadable or replaced.
-    Wrong(String),
-    /// The process lacked descriptors, permission or memory, so the copy may be intact.
-    Unknown(StoreError),
-}
-
-impl Fault {
-    /// Classifies an I/O error. Only an error about the path itself counts as damage.
-    pub(super) fn of(path: &Path, error: io::Error) -> Self {
-        let gone = matches!(
-            error.kind(),
-            io::ErrorKind::NotFound
-                | io::ErrorKind::NotADirectory
-                | io::ErrorKind::IsADirectory
-                | io::ErrorKind::NotSeekable
-                | io::ErrorKind::UnexpectedEof
-        );
-        let corrupt = matches!(
-            error.raw_os_error(),
-            Some(libc::EIO | libc::EBADMSG | libc::EUCLEAN | libc::ESTALE)
-        );
-        if gone || corrupt || is_elsewhere(&error) {
-            Self::Wrong(format!("{}: {error}", path.display()))
-        } else {
-            Self::Unknown(unexamined(path)(error))
-        }
-    }
-}
-
-/// Whether the error is a temporary shortage, such as of descriptors or memory, and so says nothing about the file.
-pub(super) fn is_shortage(error: &io::Error) -> bool {
-    let shortages = [
-        libc::EMFILE,
-        libc::ENFILE,
-        libc::ENOMEM,
-        libc::ENOBUFS,
-        libc::EINTR,
-        libc::EAGAIN,
-    ];
-    error.raw_os_error().is_some_and(|code| shortages.contains(&code))
-}
-
-/// Whether a symbolic link or a socket has replaced the file or one of its directories.
-fn is_elsewhere(error: &io::Error) -> bool {
-    use rustix::io::Errno;
-    let errno = Errno::from_io_error(error);
-    errno.is_some_and(|e| matches!(e, Errno::LOOP | Errno::XDEV | Errno::NXIO))
-}
-
-pub(super) fn unexamined(path: &Path) -> impl FnOnce(io::Error) -> StoreError {
-    let path = path.to_owned();
-    move |source| StoreError::Unexamined { path, source }
-}
-
-pub(super) fn move_to_quarantine(context: &StoreContext, record: &Path) -> Result<(), StoreError> {
-    let to = context.own.join(QUARANTINE).join(unique(record));
-    create_dir(&to)?;
-    match fs::rename(record, to.join(RECORD)) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(io_error("move away", record)(e)),
-        _ => {}
-    }
-    sync_dir(record.parent().expect("own files are in a folder"))
-}
-
-/// Atomically moves one of the store's directories to the trash, and deletes it there.
-pub(crate) fn discard(context: &StoreContext, path: &Path) -> Result<(), StoreError> {
-    discard_as(context, path, path)
-}
-
-/// [`discard`], with the name in the trash taken from `name`.
-pub(super) fn discard_as(context: &StoreContext, path: &Path, name: &Path) -> Result<(), StoreError> {
-    // Someone may have removed the trash directory to free space.
-    let _ = fs::create_dir(context.own.join(TRASH));
-    let to = context.own.join(TRASH).join(unique(name));
-    match fs::rename(path, &to) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
-        other => other.map_err(io_error("remove", path))?,
-    }
-    step("discard::after_rename");
-    sync_dir(path.parent().expect("own files are in a folder"))?;
-    step("discard::after_sync");
-    remove(&to)
-}
-
-fn remove(path: &Path) -> Result<(), StoreError> {
-    super::remove::tree(path).map_err(io_error("remove", path))
-}
-
-pub(super) fn unique(path: &Path) -> String {
-    let now = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, |d| d.as_nanos());
-    format!("{}-{now}", path.file_name().unwrap_or_default().to_string_lossy())
 }

@@ -9,15 +9,11 @@ use super::{
     error::{StoreError, io_error},
     naming,
     records::{DirectoryIdentity, StagedRecord},
-    recover::{discard, discard_as, list},
+    trash::{discard, discard_as, make_writable, remove_tree},
+    tree::list,
 };
 use mooncake_proto::ids::ModelRef;
-use std::{
-    fs,
-    io::{self, ErrorKind},
-    os::unix::fs::PermissionsExt,
-    path::Path,
-};
+use std::{fs, io::ErrorKind, path::Path};
 
 impl Store {
     /// Removes the model's published copy, staging and quarantined files, unless a later task has been accepted for
@@ -56,7 +52,7 @@ impl Store {
             Ok(meta) if meta.is_dir() && published == Some(DirectoryIdentity::of(&meta)) => {
                 make_writable(&directory, &meta).map_err(io_error("remove", &directory))?;
                 step("delete::before_rename");
-                discard_as(context, &directory, Path::new(&key))?;
+                discard_as(&context.own, &directory, Path::new(&key))?;
             }
             Ok(_) => {
                 tracing::warn!(path = %directory.display(), "not deleting a path that this node did not publish")
@@ -65,9 +61,9 @@ impl Store {
             Err(error) => return Err(io_error("examine", directory)(error)),
         }
         step("delete::before_record");
-        discard(context, &record)?;
+        discard(&context.own, &record)?;
         step("delete::after_record");
-        discard(context, &context.own.join(STAGING).join(&key))?;
+        discard(&context.own, &context.own.join(STAGING).join(&key))?;
         for path in [
             list(&context.own.join(QUARANTINE))?,
             list(&context.own.join(TRASH))?,
@@ -78,7 +74,7 @@ impl Store {
                 .file_name()
                 .is_some_and(|name| name.as_encoded_bytes().starts_with(key.as_bytes()))
             {
-                tree(&path).map_err(io_error("remove", &path))?;
+                remove_tree(&path).map_err(io_error("remove", &path))?;
             }
         }
         let _parents = context.parents.lock();
@@ -88,74 +84,5 @@ impl Store {
             .take_while(|parent| *parent != self.root());
         let _ = parents.try_for_each(fs::remove_dir);
         Ok(())
-    }
-}
-
-/// Removes a file or directory tree, if it exists. Never follows a symbolic link, and fails at a mount point. Leaves only
-/// what is in another user's directories, such as an engine's `__pycache__`.
-pub(super) fn tree(path: &Path) -> io::Result<()> {
-    match fs::symlink_metadata(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        Ok(meta) if meta.is_dir() => {}
-        _ => return fs::remove_file(path),
-    }
-    let (mut dirs, mut entered) = (vec![path.to_owned()], Vec::new());
-    let is_denied = |error: &io::Error| error.kind() == ErrorKind::PermissionDenied;
-    while let Some(dir) = dirs.pop() {
-        // `rmdir` fails with `EBUSY` on a mount point. Unlike comparing device numbers, this also detects bind mounts.
-        match fs::remove_dir(&dir) {
-            Ok(()) if dir == path => return Ok(()),
-            Ok(()) => continue,
-            Err(error) if error.kind() == ErrorKind::ResourceBusy => {
-                return Err(io::Error::new(
-                    error.kind(),
-                    format!("{dir:?} is a mount point; unmount it"),
-                ));
-            }
-            Err(error) if is_denied(&error) && dir == path => return Err(error),
-            Err(error) if is_denied(&error) => continue,
-            Err(_) => {}
-        }
-        let entries =
-            match make_writable(&dir, &fs::symlink_metadata(&dir)?).and_then(|()| fs::read_dir(&dir)) {
-                Err(error) if is_denied(&error) => continue,
-                other => other?,
-            };
-        for entry in entries {
-            let entry = entry?;
-            if entry.file_type()?.is_dir() {
-                dirs.push(entry.path());
-            }
-        }
-        entered.push(dir);
-    }
-    let mut kept = None;
-    for dir in entered.iter().rev() {
-        for entry in fs::read_dir(dir)? {
-            let entry = entry?;
-            let remove = if entry.file_type()?.is_dir() {
-                fs::remove_dir
-            } else {
-                fs::remove_file
-            };
-            match remove(entry.path()) {
-                Err(error) if is_denied(&error) || error.kind() == ErrorKind::DirectoryNotEmpty => {
-                    kept.get_or_insert(entry.path());
-                }
-                other => other?,
-            }
-        }
-    }
-    let Some(kept) = kept else {
-        return fs::remove_dir(path);
-    };
-    tracing::warn!(path = ?kept, "cannot delete another user's files; remove them by hand");
-    Ok(())
-}
-
-fn make_writable(dir: &Path, meta: &fs::Metadata) -> io::Result<()> {
-    match meta.permissions().mode() {
-        mode if mode & 0o700 == 0o700 => Ok(()),
-        mode => fs::set_permissions(dir, fs::Permissions::from_mode(mode | 0o700)),
     }
 }

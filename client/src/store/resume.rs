@@ -8,10 +8,10 @@ use super::{
     adopt,
     bulk::Buffer,
     error::StoreError,
+    fault,
     journal::{Entry, Recorded},
     local_copy::LocalCopy,
     phase::Rescan,
-    recover,
     state::FileVersions,
     tree,
     version::Version,
@@ -232,7 +232,7 @@ impl LocalCopy {
         };
         // A shortage of descriptors or memory says nothing about the block.
         let (mut opened, deadline) = (open(), Instant::now() + SHORTAGE_WAIT);
-        while opened.as_ref().is_err_and(recover::is_shortage)
+        while opened.as_ref().is_err_and(fault::is_shortage)
             && Instant::now() < deadline
             && !self.context.stopped()
         {

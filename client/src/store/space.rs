@@ -4,7 +4,7 @@ use super::{
     QUARANTINE, Store, StoreError,
     error::{BelowMinFree, io_error},
     local_copy::LocalCopy,
-    recover, remove, tree,
+    trash, tree,
 };
 use crate::bits::Bits;
 use std::{io, path::Path, sync::atomic::Ordering};
@@ -250,20 +250,15 @@ impl Store {
 
     /// Moves an entry that blocks one of the store's paths into quarantine, and returns its new path. Blocking.
     pub(crate) fn quarantine(&self, path: &std::path::Path) -> std::io::Result<std::path::PathBuf> {
-        let to = self
-            .inner
-            .context
-            .own
-            .join(QUARANTINE)
-            .join(recover::unique(path));
+        let to = self.inner.context.own.join(QUARANTINE).join(trash::unique(path));
         std::fs::rename(path, &to).map(|()| to)
     }
 
     /// Empties the quarantine. Returns whether anything was removed.
     pub(crate) fn clear_quarantine(&self) -> bool {
         let mut removed = false;
-        for path in recover::list(&self.inner.context.own.join(QUARANTINE)).unwrap_or_default() {
-            match remove::tree(&path) {
+        for path in tree::list(&self.inner.context.own.join(QUARANTINE)).unwrap_or_default() {
+            match trash::remove_tree(&path) {
                 // Another user's files cannot be removed. Counting them as removed would report progress on every call.
                 Ok(()) if path.symlink_metadata().is_ok() => {}
                 Ok(()) => {

@@ -2,12 +2,17 @@
 //! renamed into place.
 
 use super::crash::step;
+use super::error::{StoreError, io_error};
 use mooncake_proto::manifest::Manifest;
 use rustix::{
     fs::{FallocateFlags, Mode, OFlags, ResolveFlags},
     io::Errno,
 };
 use std::{collections::BTreeSet, fs::File, io, os::unix::fs::MetadataExt};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 /// The umask applies to this mode and to [`FILE_MODE`].
 const DIR_MODE: Mode = Mode::from_raw_mode(0o755);
@@ -238,4 +243,18 @@ pub(super) fn create_parents(
         step("publish::after_sync_parent");
     }
     Ok(())
+}
+
+pub(super) fn open_dir(path: &Path) -> io::Result<File> {
+    use rustix::fs::{Mode, OFlags};
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    Ok(rustix::fs::open(path, flags, Mode::empty())?.into())
+}
+
+pub(super) fn list(directory: &Path) -> Result<Vec<PathBuf>, StoreError> {
+    let entries =
+        fs::read_dir(directory).and_then(|all| all.map(|e| Ok(e?.path())).collect::<io::Result<Vec<_>>>());
+    let mut entries = entries.map_err(io_error("list", directory))?;
+    entries.sort();
+    Ok(entries)
 }

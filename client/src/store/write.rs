@@ -12,9 +12,8 @@ use super::{
     journal::Recorded,
     local_copy::LocalCopy,
     locks::StateGuard,
-    recover, remove,
     state::Place,
-    tree,
+    trash, tree,
     version::{Stamp, Version},
 };
 use crate::{
@@ -300,8 +299,8 @@ impl LocalCopy {
         let create = || {
             let path = data.join(&entry.path);
             fs::create_dir_all(path.parent().expect("it is below the data directory"))?;
-            remove::tree(&path)?;
-            let created = tree::allocate(&recover::open_dir(&data)?, &entry.path, entry.size_bytes);
+            trash::remove_tree(&path)?;
+            let created = tree::allocate(&tree::open_dir(&data)?, &entry.path, entry.size_bytes);
             created.inspect_err(|_| drop(fs::remove_file(path)))
         };
         let replacement = match (!(can_overwrite && lacks_space)).then(create) {
@@ -334,7 +333,7 @@ impl LocalCopy {
             self.clear_damage(&directory, index);
         }
         self.conclude_check(&directory);
-        if let Err(error) = remove::tree(self.layout.staging_path()) {
+        if let Err(error) = trash::remove_tree(self.layout.staging_path()) {
             tracing::warn!(model = %self.model(), %error, "cannot remove an unfinished repair until the next start");
         }
         self.bump();

@@ -24,7 +24,7 @@ fn matching_files_are_kept_and_missing_ones_are_added() {
         let dir = tempfile::tempdir().unwrap();
         let (store, manifest, path) = without_records(dir.path());
         for name in removed {
-            remove::tree(&path.join(name)).unwrap();
+            trash::remove_tree(&path.join(name)).unwrap();
         }
         let inode = path.metadata().unwrap().ino();
         let copy = store.begin(new(&manifest)).unwrap();

@@ -39,7 +39,7 @@ fn check_identity_fails_when_an_internal_file_is_removed() {
         let dir = tempfile::tempdir().unwrap();
         let store = open(dir.path());
         store.check_identity().unwrap();
-        remove::tree(&dir.path().join(".mooncake").join(name)).unwrap();
+        trash::remove_tree(&dir.path().join(".mooncake").join(name)).unwrap();
         let error = store.check_identity().unwrap_err().to_string();
         assert!(error.contains(&format!("{name} is gone")), "{error}");
         drop(store);

@@ -85,7 +85,7 @@ fn a_file_that_was_replaced_while_the_store_was_closed_is_reread() {
         .metadata()
         .map_or(true, |meta| meta.created().unwrap() <= record.created().unwrap())
     {
-        remove::tree(&new)
+        trash::remove_tree(&new)
             .and_then(|()| fs::write(&new, vec![0; 700_000]))
             .unwrap();
     }
@@ -102,7 +102,7 @@ fn damage_in_a_copied_store_is_repaired() {
     flip(&copy.file_path(0), 0);
     let born = |path: &Path| path.metadata().unwrap().created().unwrap();
     while !new.exists() || born(&new.join(OWN)) <= born(copy.final_path()) {
-        remove::tree(&new).unwrap();
+        trash::remove_tree(&new).unwrap();
         for entry in walkdir::WalkDir::new(&old).into_iter().map(Result::unwrap) {
             let to = new.join(entry.path().strip_prefix(&old).unwrap());
             match entry.file_type().is_dir() {
