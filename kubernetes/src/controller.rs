@@ -27,16 +27,19 @@ use kube::{
 };
 use mooncake_api_client::{Client as Masters, Credentials};
 use mooncake_proto::{api::Fleet, text::escape};
+use mooncake_runtime::pacing::Pacing;
 use prometheus_client::metrics::gauge::Gauge;
 use serde::de::DeserializeOwned;
 use std::{fmt::Debug, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 use url::Url;
 
-/// The pause after a round is this multiple of its duration, but between [`MIN_PAUSE`] and [`MAX_PAUSE`].
-const PAUSE_FACTOR: u32 = 10;
-const MIN_PAUSE: Duration = Duration::from_millis(500);
-const MAX_PAUSE: Duration = Duration::from_secs(2);
+/// The pause between two rounds of reconciliation.
+const PACING: Pacing = Pacing {
+    factor: 10,
+    min: Duration::from_millis(500),
+    max: Duration::from_secs(2),
+};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest message. The API server refuses an event whose message exceeds 1,024 bytes.
 const MAX_MESSAGE_BYTES: usize = 1000;
@@ -206,7 +209,7 @@ async fn lead(ctx: &Context, metrics: &Metrics) {
                     }
                 }
             }
-            sleep((started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE)).await;
+            sleep(PACING.pause_after(started.elapsed())).await;
         }
     };
     tokio::select! {

@@ -6,18 +6,19 @@ use crate::{
     task::{TaskFailure, blocking},
 };
 use mooncake_proto::pb::session as pb;
+use mooncake_runtime::pacing::Pacing;
 use std::{
     sync::Arc,
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-/// The minimum pause between two periodic samples.
-const MIN_PAUSE: Duration = Duration::from_secs(3);
-/// The pause is this multiple of the time that a sample took, so that sampling a large store takes at most about 1% of
-/// a core.
-const PAUSE_FACTOR: u32 = 100;
-/// The maximum pause, so that a sample delayed by a stalled disk does not postpone the next one for hours.
-const MAX_PAUSE: Duration = Duration::from_secs(300);
+/// Sampling a large store takes at most about 1% of a core. The maximum keeps a sample that a stalled disk has delayed
+/// from postponing the next one for hours.
+const PACING: Pacing = Pacing {
+    factor: 100,
+    min: Duration::from_secs(3),
+    max: Duration::from_secs(300),
+};
 
 impl Executor {
     /// Periodically samples which copies are in use. Never returns.
@@ -28,7 +29,7 @@ impl Executor {
                 .shared
                 .sample_usage(String::new(), Sampled::LargestFiles)
                 .await;
-            tokio::time::sleep((began.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE)).await;
+            tokio::time::sleep(PACING.pause_after(began.elapsed())).await;
         }
     }
 }

@@ -9,6 +9,7 @@ pub mod help;
 pub mod input;
 pub mod listen;
 pub mod logging;
+pub mod pacing;
 pub mod process;
 pub mod tls;
 pub mod units;
