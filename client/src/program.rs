@@ -15,6 +15,7 @@ const EXIT_USAGE: u8 = 2;
 
 /// Runs the program.
 pub fn main() -> ExitCode {
+    tune_malloc();
     process::ignore_hangups();
     // Tests of whole processes set FAILPOINTS in the environment.
     #[cfg(feature = "failpoints")]
@@ -63,7 +64,6 @@ pub fn main() -> ExitCode {
             Err(why) => usage(&why),
         };
     }
-    tune_malloc();
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .max_blocking_threads(Node::blocking_threads(&config))
         .enable_all()
@@ -140,8 +140,8 @@ fn tell(error: &anyhow::Error) {
 /// threshold, because it allocates one per read, and every page of a new mapping faults.
 fn tune_malloc() {
     #[cfg(target_env = "gnu")]
-    // SAFETY: `mallopt` takes no pointers, and only sets parameters of the allocator. It is called before the runtime
-    // starts its threads.
+    // SAFETY: `mallopt` takes no pointers, and only sets parameters of the allocator. It is called before any other
+    // thread starts.
     unsafe {
         libc::mallopt(
             libc::M_ARENA_MAX,
