@@ -32,6 +32,17 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
+    /// Fails if the token was revoked, changed or has expired since the caller was identified.
+    pub fn recheck(&self, ctx: &MasterContext) -> Result<(), ApiError> {
+        let is_same = |now: &Self| {
+            now.role >= self.role
+                && now.restriction.scope == self.restriction.scope
+                && now.membership == self.membership
+        };
+        let now = Self::identify(ctx, self.sha256).filter(is_same);
+        now.ok_or_else(unknown_token)?.check_validity(ctx.now_ms())
+    }
+
     /// Looks a token up in the admin file and in this master's state.
     pub fn identify(ctx: &MasterContext, sha256: Digest) -> Option<Self> {
         let mut caller = Self {
@@ -273,4 +284,11 @@ impl Access {
             ..entry
         }
     }
+}
+
+pub(crate) fn unknown_token() -> ApiError {
+    ApiError::new(
+        ProblemCode::Unauthenticated,
+        "the token is unknown or was revoked",
+    )
 }

@@ -4,8 +4,8 @@
 //! it), `MOONCAKE_MASTER_RPC_PORT` in the environment, `rpc_port` (or `rpc-port`) in the file of `--config`, which is
 //! TOML or, if its name ends in `.yaml` or `.yml`, YAML. A name that is not known is refused as a flag or in the file.
 
-mod address;
 mod flags;
+mod options;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -13,18 +13,16 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use mooncake_proto::digest::Algorithm;
 use mooncake_raft_store::NodeId;
-use mooncake_runtime::{anonymous::AnonymousFlags, config, tls::TlsFlags};
-use mooncake_state::Limits;
+use mooncake_runtime::{config, tls::TlsFlags};
 
 use crate::consensus::Timers;
 
-pub use address::{InitialCluster, Listen, ListenAddress, MemberAddress};
-pub(crate) use address::{MAX_MEMBERS, check_address, dialled};
-use flags::{DigestAlgorithm, Flags};
+pub use crate::address::{InitialCluster, Listen, ListenAddress, MemberAddress};
+use flags::Flags;
 pub(crate) use mooncake_runtime::config::{MAX_CLUSTER_ID_BYTES, hyphens};
 pub use mooncake_runtime::logging::LogFormat;
+pub use options::{Options, SchedulerConfig};
 
 /// Default port of the RPC address.
 pub const DEFAULT_RPC_PORT: u16 = 50051;
@@ -39,8 +37,6 @@ pub struct Config {
     pub warnings: Vec<String>,
     /// This master's Raft id.
     pub node_id: NodeId,
-    /// The cluster's name.
-    pub cluster_id: String,
     /// The directory of the Raft log and snapshots.
     pub data_dir: PathBuf,
     /// The members of a new cluster. If it is empty, this master is the only member.
@@ -53,8 +49,6 @@ pub struct Config {
     pub tls: TlsFlags,
     /// The file with the admin tokens. Setting it enables bearer tokens.
     pub admin_token_file: Option<PathBuf>,
-    /// Which callers are served while there are no tokens.
-    pub anonymous: AnonymousFlags,
     /// Where API changes are recorded.
     pub audit_log: Option<PathBuf>,
     /// The listen address for Raft and the node sessions.
@@ -65,18 +59,8 @@ pub struct Config {
     pub advertise_rpc: Option<String>,
     /// What others dial for the HTTP port, if it is not the address listened on.
     pub advertise_http: Option<String>,
-    /// How long a suspected node may stay away before it is down.
-    pub node_grace: Duration,
-    /// How long an attempt may stall before it fails. Zero means no limit.
-    pub no_progress: Duration,
-    /// How long a new leader waits for nodes to reconnect.
-    pub reconnect_window: Duration,
-    /// Whether to refuse manifests whose checksums are not digests.
-    pub require_checksums: bool,
-    /// The block digest algorithm for new model versions.
-    pub digest_algorithm: Algorithm,
-    /// The retention limits. They are replicated state, so the leader proposes its own.
-    pub limits: Limits,
+    /// The settings that the running master's subsystems read.
+    pub options: Options,
     /// Raft's timers.
     pub timers: Timers,
     /// The number of log entries between two snapshots.
@@ -128,6 +112,7 @@ impl Config {
     fn checked(flags: Flags) -> Result<Self, ConfigError> {
         let invalid = |text: String| Err(ConfigError::Invalid(text));
         config::check_cluster_id(&flags.cluster_id).map_err(ConfigError::Invalid)?;
+        let options = Options::new(&flags);
         let initial_cluster = flags.initial_cluster.unwrap_or_default().0;
         if !initial_cluster.is_empty() && !initial_cluster.contains_key(&flags.node_id) {
             let ids: Vec<_> = initial_cluster.keys().map(u64::to_string).collect();
@@ -143,7 +128,6 @@ impl Config {
                 flags.snapshot_keep, flags.snapshot_every
             ));
         }
-        let seconds = |s: u64| s.saturating_mul(1000);
         let listen = |address: ListenAddress, port: Option<u16>, default: u16| Listen {
             port: port.or(address.port).unwrap_or(default),
             host: address.host,
@@ -151,36 +135,18 @@ impl Config {
         Ok(Self {
             warnings: Vec::new(),
             node_id: flags.node_id,
-            cluster_id: flags.cluster_id,
             data_dir: flags.data_dir,
             initial_cluster,
             bootstrap: flags.bootstrap,
             cluster_secret_file: flags.cluster_secret_file,
             tls: flags.tls,
             admin_token_file: flags.admin_token_file,
-            anonymous: flags.anonymous,
             audit_log: flags.audit_log,
             rpc: listen(flags.rpc_address, flags.rpc_port, DEFAULT_RPC_PORT),
             http: listen(flags.http_address, flags.http_port, DEFAULT_HTTP_PORT),
             advertise_rpc: flags.advertise_rpc_address,
             advertise_http: flags.advertise_http_address,
-            node_grace: Duration::from_secs(flags.node_grace_s),
-            no_progress: Duration::from_secs(flags.no_progress_s),
-            reconnect_window: Duration::from_secs(flags.reconnect_window_s),
-            require_checksums: flags.require_checksums,
-            digest_algorithm: match flags.digest_algorithm {
-                DigestAlgorithm::Blake3 => Algorithm::Blake3,
-                DigestAlgorithm::Sha256 => Algorithm::Sha256,
-            },
-            limits: Limits {
-                job_ttl_ms: seconds(flags.job_retention_s),
-                max_terminal_jobs: flags.job_retention_count,
-                id_ttl_ms: seconds(flags.id_retention_s),
-                max_ids: flags.id_retention_count,
-                unsealed_ttl_ms: seconds(flags.staging_retention_s),
-                down_node_ttl_ms: u64::try_from(flags.forget_nodes_after.as_millis()).unwrap_or(u64::MAX),
-                ..Limits::default()
-            },
+            options,
             timers: Timers {
                 heartbeat_ms: flags.heartbeat_ms,
                 election_min_ms: flags.election_min_ms,

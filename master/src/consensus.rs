@@ -77,8 +77,8 @@ use succession::{Succession, Trial};
 pub use transfer::TransferError;
 
 use crate::{
+    address::MemberAddress,
     clock::Clock,
-    config::MemberAddress,
     resources::{Resources, Versions},
     threads::Threads,
 };

@@ -1,12 +1,11 @@
 //! What the HTTP API, the node sessions and the reconciler of one master share.
 
 use crate::{
-    clock::wall_ms, consensus::Handle, leader::Sessions, manifests::ManifestCache, metrics::Metrics,
-    scheduler::SchedulerConfig, stalls::Stalls, waiters::JobWaiters, work::WorkSlots,
+    clock::wall_ms, config::Options, consensus::Handle, leader::Sessions, manifests::ManifestCache,
+    metrics::Metrics, stalls::Stalls, waiters::JobWaiters, work::WorkSlots,
 };
-use mooncake_proto::{digest::Algorithm, pb::session as pb};
-use mooncake_runtime::{anonymous::AnonymousFlags, audit_log::AuditLog};
-use mooncake_state::Limits;
+use mooncake_proto::pb::session as pb;
+use mooncake_runtime::audit_log::AuditLog;
 use mooncake_tls::Tls;
 use std::{
     sync::{
@@ -28,60 +27,6 @@ pub(crate) const MAX_LONG_POLLS: usize = 16_384;
 
 /// A master stays ready this long after leader contact, so that it remains in service during an election.
 pub(crate) const LEADER_WITHIN: Duration = Duration::from_secs(5);
-
-/// The master's settings.
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// The cluster's name, which the cluster status shows.
-    pub cluster_id: String,
-    /// Which callers are served while there are no tokens.
-    pub anonymous: AnonymousFlags,
-    /// The addresses in this master's settings. A caller without a token may use their host names.
-    pub own_addresses: Vec<String>,
-    /// Refuse manifests whose checksums are not digests.
-    pub require_checksums: bool,
-    /// The block digest algorithm for new model versions.
-    pub algorithm: Algorithm,
-    /// Retention limits, committed on becoming leader if they differ.
-    pub limits: Limits,
-    /// How long a request is held while there is no leader: about the duration of one election.
-    pub hold: Duration,
-    /// Interval of the session's heartbeats.
-    pub heartbeat_interval: Duration,
-    /// A session that is silent for this long is lost.
-    pub session_timeout: Duration,
-    /// How long a node may take to reconnect before it is suspected.
-    pub suspect_after: Duration,
-    /// How long a suspected node may stay away before it is down.
-    pub node_grace: Duration,
-    /// How long an attempt may stall on a connected node before it fails. Zero means no limit.
-    pub no_progress: Duration,
-    /// How long a new leader waits for nodes to come back before it suspects any.
-    pub reconnect_window: Duration,
-    /// The reconciler's tick.
-    pub tick: Duration,
-}
-
-impl Default for Options {
-    fn default() -> Self {
-        Self {
-            cluster_id: mooncake_proto::DEFAULT_CLUSTER_ID.to_owned(),
-            anonymous: AnonymousFlags::default(),
-            own_addresses: Vec::new(),
-            require_checksums: false,
-            algorithm: Algorithm::default(),
-            limits: Limits::default(),
-            hold: Duration::from_secs(2),
-            heartbeat_interval: Duration::from_secs(1),
-            session_timeout: Duration::from_secs(4),
-            suspect_after: Duration::from_secs(1),
-            node_grace: Duration::from_secs(30),
-            no_progress: Duration::from_secs(600),
-            reconnect_window: Duration::from_secs(5),
-            tick: Duration::from_millis(250),
-        }
-    }
-}
 
 /// The state that all parts of one master share.
 pub struct MasterContext {
@@ -168,12 +113,7 @@ impl MasterContext {
     pub(crate) fn begin(&self, term: u64) {
         let mut facts = self.sessions.facts_mut();
         if facts.is_new(term) {
-            let config = SchedulerConfig {
-                reconnect_window_ms: self.options.reconnect_window.as_millis() as u64,
-                grace_ms: self.options.node_grace.as_millis() as u64,
-                no_progress_ms: self.options.no_progress.as_millis() as u64,
-            };
-            facts.begin(term, self.now_ms(), config);
+            facts.begin(term, self.now_ms(), self.options.scheduler);
         }
     }
 

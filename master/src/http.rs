@@ -8,17 +8,22 @@ mod audit;
 mod auth;
 mod body;
 mod cluster;
+mod commit;
 mod copies;
+mod cors;
 mod create;
 mod error;
 mod forward;
+mod forwarded_for;
 mod jobs;
 mod json;
 mod keys;
 mod labels;
 mod lifecycle;
 mod listener;
+mod live;
 mod location;
+mod lookup;
 mod manifest;
 mod nodes;
 mod openapi;
@@ -26,6 +31,7 @@ mod overview;
 mod page;
 mod params;
 mod pins;
+mod prepared;
 mod probes;
 mod prune;
 mod read;
@@ -94,7 +100,7 @@ fn finish(ctx: Arc<MasterContext>, routes: Router<Arc<MasterContext>>) -> Router
         // The `body` module limits the size of bodies instead, with a better error.
         .layer(DefaultBodyLimit::disable())
         .layer(from_fn_with_state(ctx.clone(), around))
-        .layer(from_fn_with_state(ctx.clone(), ui::cors))
+        .layer(from_fn_with_state(ctx.clone(), cors::cors))
         .with_state(ctx)
 }
 
@@ -237,9 +243,9 @@ fn stamp(ctx: &MasterContext, response: &mut Response) {
 mod tests {
     use super::*;
     use crate::{
-        config::MemberAddress,
+        address::MemberAddress,
+        config,
         consensus::{Consensus, Options, Timers},
-        context,
     };
     use axum::{
         body::{Body, to_bytes},
@@ -273,7 +279,7 @@ mod tests {
             bootstrap: true,
         };
         let (consensus, _sessions) = Consensus::start(options, listener).await.unwrap();
-        let ctx = MasterContext::new(consensus.handle(), context::Options::default());
+        let ctx = MasterContext::new(consensus.handle(), config::Options::default());
         async fn panics() -> Response {
             panic!("on {}", "purpose")
         }

@@ -1,4 +1,4 @@
-//! Turns a request into a committed job, for the HTTP API and for nodes that pull a model.
+//! Turns a request into a committed job or a resolved pin, for the HTTP API and for nodes that pull a model.
 //!
 //! | Stage | Type | What is known at this stage |
 //! |---|---|---|
@@ -20,6 +20,7 @@ mod lock;
 mod name;
 mod nodes;
 mod parts;
+mod pin;
 mod place;
 pub(crate) mod pull;
 mod read;
@@ -27,6 +28,7 @@ mod recognize;
 mod resolve;
 mod slow_listings;
 mod source;
+mod source_options;
 mod staged;
 
 pub(crate) use authorize::{Authorized, Use};
@@ -37,11 +39,13 @@ pub(crate) use nodes::{
     choose_targets, find_seeds, known_node, label_advice, matching_nodes, rank_seeds, resolve_node,
 };
 pub(crate) use parts::known_defect;
+pub(crate) use pin::{ResolvedPin, check_selector};
 pub(crate) use place::{unknown_nodes, unreadable_path};
 pub(crate) use read::{Digests, Identity, MAX_SEEDS, Request, SeedChoice, TARGETS_ADVICE, extra_seeds};
 pub(crate) use resolve::{Origin, Resolved};
 pub(crate) use slow_listings::{Caller, REQUEST_WAIT, SlowListings};
 pub(crate) use source::{FromSource, SourceRequest};
+pub(crate) use source_options::{check_source, list_request};
 pub(crate) use staged::{Staged, has_options};
 
 use crate::{caller::Access, context::MasterContext, problem::ApiError};

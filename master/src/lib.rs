@@ -1,5 +1,6 @@
 //! The master: Raft, HTTP API, node sessions, reconciler.
 
+mod address;
 mod audit;
 mod backup;
 mod caller;
@@ -27,6 +28,7 @@ mod request;
 pub mod resources;
 mod retention;
 mod scheduler;
+mod scrape;
 pub mod server;
 pub mod serving;
 mod session;

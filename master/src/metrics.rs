@@ -1,9 +1,7 @@
 //! What `/metrics` shows: `master_…` is about this process, `mooncake_…` about what the cluster does. No metric
 //! has a job or a model as a label, so their number does not grow with use.
 
-mod scrape;
-
-use crate::{context::MasterContext, resources::Versions};
+use crate::resources::Versions;
 use axum::http::Method;
 use mooncake_proto::api::JobStatus;
 use prometheus_client::{
@@ -257,12 +255,12 @@ impl Metrics {
             .inc_by(bytes);
     }
 
-    /// Encodes all metrics as OpenMetrics text.
-    pub(crate) fn encode(&self, ctx: &MasterContext) -> String {
+    /// Encodes these metrics and those of `scraped` as OpenMetrics text.
+    pub(crate) fn encode(&self, scraped: &Registry) -> String {
         let mut text = String::new();
         // Writing into a string cannot fail.
         let _ = text::encode_registry(&mut text, &self.registry);
-        let _ = text::encode(&mut text, &scrape::read(ctx));
+        let _ = text::encode(&mut text, scraped);
         text
     }
 }

@@ -6,6 +6,7 @@ use crate::{
     placement::{pin_rollout, pin_view},
     waiters::Seen,
 };
+use mooncake_runtime::pacing::Pacing;
 use mooncake_state::State;
 use std::{sync::Arc, time::Duration};
 use tokio::{
@@ -14,9 +15,12 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// The pause between two passes over the watched pins is this multiple of a pass's duration, and at least `MIN_PAUSE`.
-const PAUSE_FACTOR: u32 = 9;
-const MIN_PAUSE: Duration = Duration::from_millis(50);
+/// The pause between two passes over the watched pins.
+const PACING: Pacing = Pacing {
+    factor: 9,
+    min: Duration::from_millis(50),
+    max: Duration::MAX,
+};
 /// How soon the task notices that no long poll is waiting any more.
 const IDLE_CHECK: Duration = Duration::from_secs(5);
 
@@ -69,7 +73,7 @@ async fn run(ctx: Arc<MasterContext>) {
             }
         };
         let _ = spawn_blocking(look).await;
-        sleep((started.elapsed() * PAUSE_FACTOR).max(MIN_PAUSE)).await;
+        sleep(PACING.pause_after(started.elapsed())).await;
         let _ = timeout(IDLE_CHECK, applied.changed()).await;
     }
 }

@@ -17,6 +17,7 @@ use crate::{
     threads::thread_time,
 };
 use mooncake_proto::ids::{ModelRef, NodeId};
+use mooncake_runtime::pacing::Pacing;
 use mooncake_state::log::{Entry, Mutation};
 use std::{
     collections::BTreeSet,
@@ -25,12 +26,12 @@ use std::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// The minimum time between two cycles, so that one cycle handles a burst of reports.
-const MIN_PAUSE: Duration = Duration::from_millis(5);
-/// After a long scheduler round, the pause is this multiple of the round's duration, up to `MAX_PAUSE`. That gives the
-/// sessions time to run.
-const PAUSE_FACTOR: u32 = 2;
-const MAX_PAUSE: Duration = Duration::from_millis(250);
+/// The pause after a scheduler round gives the sessions time to run, and lets the next round handle a burst of reports.
+const PACING: Pacing = Pacing {
+    factor: 2,
+    min: Duration::from_millis(5),
+    max: Duration::from_millis(250),
+};
 /// Assignments are sent in batches, at about 2,500 a second, which the sessions can absorb together with the reports
 /// that follow. Heartbeats would otherwise queue behind the assignments of a whole fleet.
 const ORDERS_PER_BATCH: usize = 32;
@@ -92,7 +93,7 @@ async fn lead(ctx: &MasterContext) {
                 moved = applied.changed() => if !moved { return std::future::pending().await },
                 () = tokio::time::sleep(tick) => {}
             }
-            tokio::time::sleep((planned_in * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE)).await;
+            tokio::time::sleep(PACING.pause_after(planned_in)).await;
         }
         if let Some(frozen) = frozen_for(began.elapsed(), accounted, tick) {
             tracing::warn!(

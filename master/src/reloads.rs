@@ -17,6 +17,7 @@ use mooncake_proto::{
     ids::{ModelRef, NodeId},
 };
 use mooncake_raft_store::sabotage;
+use mooncake_runtime::pacing::Pacing;
 use mooncake_state::{
     Pin, Reloads, State,
     log::{EngineId, EngineOutcome, Mutation, RolloutProgress},
@@ -29,11 +30,12 @@ use std::{
 };
 use tokio::time::{sleep, timeout};
 
-/// The minimum and the maximum time between two rounds.
-const MIN_PAUSE: Duration = Duration::from_millis(20);
-const MAX_PAUSE: Duration = Duration::from_millis(250);
-/// On a large fleet, the pause is at least this multiple of a round's duration.
-const PAUSE_FACTOR: u32 = 10;
+/// The pause between two rounds.
+const PACING: Pacing = Pacing {
+    factor: 10,
+    min: Duration::from_millis(20),
+    max: Duration::from_millis(250),
+};
 /// The maximum size of each list of changed engines in one log entry.
 const MAX_CHANGE_BYTES: usize = 64 << 10;
 
@@ -161,11 +163,11 @@ pub(crate) async fn run(ctx: &MasterContext) {
     loop {
         let started = Instant::now();
         let changes = round(ctx, &mut pins);
-        let (is_idle, pause) = (changes.is_empty(), started.elapsed() * PAUSE_FACTOR);
+        let (is_idle, pause) = (changes.is_empty(), PACING.pause_after(started.elapsed()));
         let entries = changes.into_iter().map(|change| change.at(ctx.now_ms()));
         if is_idle || propose_all(ctx, entries.collect()).await.effective == 0 {
-            sleep(pause.clamp(MIN_PAUSE, MAX_PAUSE)).await;
-            let _ = timeout(MAX_PAUSE, ctx.sessions.engines_changed.notified()).await;
+            sleep(pause).await;
+            let _ = timeout(PACING.max, ctx.sessions.engines_changed.notified()).await;
         }
     }
 }

@@ -23,10 +23,11 @@ mod stalls;
 mod summary;
 mod wanted;
 
+pub(crate) use crate::config::SchedulerConfig;
 pub(crate) use assignment::{Order, OrderBody, Peer};
 pub(crate) use nodes::OTHER_CONTENT;
 pub(crate) use observed::{
-    Carried, Damage, Held, HeldState, Observed, SchedulerConfig, Sent, Session, Space, StagedReport, Task,
+    Carried, Damage, Held, HeldState, Observed, Sent, Session, Space, StagedReport, Task,
 };
 pub(crate) use peers::{holds_other_content, holds_sealed};
 pub(crate) use ranks::{Level, Ranks};

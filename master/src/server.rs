@@ -5,6 +5,7 @@
 //! rejection of its disk, it exits immediately with an error. A removed master finishes the work in progress, reports
 //! the removal and exits.
 
+use crate::config;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use mooncake_tls::Identity;
 
 use crate::config::{Config, Listen, MemberAddress};
 use crate::consensus::{BootstrapError, Consensus, Handle, Options, StartError, TransferError};
-use crate::context::{self, MasterContext};
+use crate::context::MasterContext;
 use crate::http::admin_file::AdminFile;
 use crate::resources::Resources;
 use crate::serving::Serving;
@@ -194,12 +195,12 @@ async fn start(config: Config, resources: &Resources) -> Result<Running, RunErro
         .unwrap_or(advertised);
     own_addresses.extend([&own.rpc, &own.http].map(String::clone));
     tracing::info!(
-        node_id = config.node_id, cluster_id = config.cluster_id, rpc = %rpc_address, http = %http_address,
+        node_id = config.node_id, cluster_id = config.options.cluster_id, rpc = %rpc_address, http = %http_address,
         data_dir = %config.data_dir.display(), secret = config.cluster_secret_file.is_some(), tls = tls.is_some(),
         "mooncake_master {} starts", mooncake_runtime::version()
     );
     let options = Options {
-        cluster_id: config.cluster_id.clone(),
+        cluster_id: config.options.cluster_id.clone(),
         node_id: config.node_id,
         data_dir: config.data_dir.clone(),
         secret,
@@ -212,21 +213,13 @@ async fn start(config: Config, resources: &Resources) -> Result<Running, RunErro
     };
     let (consensus, sessions) = Consensus::new(options, rpc_listener, resources).await?;
     warn_if_address_changed(&consensus.handle(), &own);
-    let options = context::Options {
-        cluster_id: config.cluster_id.clone(),
-        anonymous: config.anonymous,
+    let options = config::Options {
         own_addresses,
-        require_checksums: config.require_checksums,
-        algorithm: config.digest_algorithm,
-        limits: config.limits,
-        node_grace: config.node_grace,
-        no_progress: config.no_progress,
-        reconnect_window: config.reconnect_window,
-        ..context::Options::default()
+        ..config.options.clone()
     };
     let context = MasterContext::with_tls(consensus.handle(), options, tls.clone());
     if admin_file.is_none() {
-        let callers = match config.anonymous.allow_anonymous {
+        let callers = match config.options.anonymous.allow_anonymous {
             true => format!("anyone who can reach {http_address} controls the cluster"),
             false if !http_address.ip().is_loopback() && !http_address.ip().is_unspecified() => {
                 format!("only callers on loopback are served, so {http_address} refuses every request")

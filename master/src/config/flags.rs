@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{ArgAction, Parser, ValueEnum, builder::BoolishValueParser};
 use mooncake_runtime::{anonymous::AnonymousFlags, input, logging::LogFormat, tls::TlsFlags, units};
 
-use super::address::{InitialCluster, ListenAddress, dialled};
+use crate::address::{InitialCluster, ListenAddress, dialled};
 use crate::consensus::Timers;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

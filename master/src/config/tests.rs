@@ -27,7 +27,7 @@ fn defaults_listen_on_loopback() {
     assert_eq!(config.rpc.to_string(), "127.0.0.1:50051");
     assert_eq!(config.http.to_string(), "127.0.0.1:9003");
     assert_eq!((config.node_id, config.bootstrap), (1, false));
-    assert_eq!(config.limits, Limits::default());
+    assert_eq!(config.options.limits, mooncake_state::Limits::default());
 }
 
 #[test]
@@ -48,10 +48,13 @@ fn flags_accept_underscores_and_mooncakes_flag_names() {
     .unwrap();
     assert_eq!(config.rpc.to_string(), "0.0.0.0:7");
     assert_eq!(config.http.port, 8);
-    assert_eq!(config.cluster_id, "a_b", "only names are changed");
-    assert_eq!(config.node_grace, Duration::from_secs(4));
-    assert!(config.require_checksums);
-    assert_eq!(config.digest_algorithm, Algorithm::Sha256);
+    assert_eq!(config.options.cluster_id, "a_b", "only names are changed");
+    assert_eq!(config.options.scheduler.grace_ms, 4000);
+    assert!(config.options.require_checksums);
+    assert_eq!(
+        config.options.algorithm,
+        mooncake_proto::digest::Algorithm::Sha256
+    );
 }
 
 #[test]
@@ -187,7 +190,7 @@ fn durations_take_units() {
     .unwrap();
     assert_eq!(
         (
-            config.no_progress.as_secs(),
+            config.options.scheduler.no_progress_ms / 1000,
             config.drain.as_secs(),
             config.timers.heartbeat_ms
         ),

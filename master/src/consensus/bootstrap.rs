@@ -20,7 +20,7 @@ use openraft::errors::{InitializeError, RaftError};
 use super::MasterRaft;
 use super::peers::{Lane, Peers, describe};
 use super::shared::{Shared, TakenFor};
-use crate::config::MemberAddress;
+use crate::address::MemberAddress;
 
 /// The probe interval while masters are missing.
 const RETRY: Duration = Duration::from_millis(250);

@@ -23,7 +23,7 @@ use super::membership_rules::{
     living_voters, settled,
 };
 use super::transfer::TransferError;
-use crate::config::{MemberAddress, check_address};
+use crate::address::{MemberAddress, check_address};
 
 /// How long a new master may take to identify itself.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -362,7 +362,7 @@ mod tests {
     use openraft::errors::ForwardToLeader;
 
     use super::*;
-    use crate::config::MemberAddress;
+    use crate::address::MemberAddress;
     use crate::consensus::{Consensus, Options, Timers};
     use openraft::async_runtime::watch::WatchReceiver as _;
 

@@ -9,7 +9,7 @@ use mooncake_raft_store::{Node, NodeId};
 use super::handle::{MAX_READY_LAG, Member};
 use super::membership::ChangeError;
 use super::transfer::{entries, silence};
-use crate::config::{MAX_MEMBERS, MemberAddress, check_address};
+use crate::address::{MAX_MEMBERS, MemberAddress, check_address};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Judged {

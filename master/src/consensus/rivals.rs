@@ -188,7 +188,7 @@ async fn find_quorum(handle: &Handle, mut addresses: BTreeSet<String>) -> Option
     let ask = async |addresses: &BTreeSet<String>| {
         let valid = addresses
             .iter()
-            .filter(|address| crate::config::check_address(address).is_ok());
+            .filter(|address| crate::address::check_address(address).is_ok());
         let responses = join_all(valid.map(|address| ask_unless_unrelated(handle, address))).await;
         Vec::from_iter(responses.into_iter().flatten())
     };

@@ -24,8 +24,8 @@ use super::peers::Peers;
 use super::rivals::RivalCall;
 use super::shared::{Shared, TakenFor};
 use super::{Identity, MasterRaft, PROPOSE_DEADLINE, StateReader, backoff, wire};
+use crate::address::MAX_MEMBERS;
 use crate::clock::wall_ms;
-use crate::config::MAX_MEMBERS;
 
 /// Concurrent incoming snapshots: one from the leader, one still running from a deposed leader.
 const MAX_INCOMING_SNAPSHOTS: usize = 2;

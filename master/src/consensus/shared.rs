@@ -1,7 +1,7 @@
 //! State that the Raft service, the network layer and the handle share.
 
 use super::{Identity, Versions, health::Health, rivals::RivalCall, stats::Stats};
-use crate::{clock::Clock, config::MemberAddress};
+use crate::{address::MemberAddress, clock::Clock};
 use mooncake_proto::pb::raft as pb;
 use mooncake_raft_store::{LogEnd, Node, NodeId};
 use parking_lot::Mutex;

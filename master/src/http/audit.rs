@@ -4,7 +4,7 @@
 //! gets no response. No request header can suppress it. Only the fields in [`TARGET_FIELDS`] are copied from a
 //! body, and error details are omitted, because both can contain signed URLs. A drill's test traffic gets no entry.
 
-use super::forward::forwarded_for;
+use super::forwarded_for::forwarded_for;
 use crate::{
     caller::{Access, Caller},
     context::MasterContext,

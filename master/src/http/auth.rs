@@ -11,12 +11,12 @@
 use super::{
     audit::Entry,
     body,
+    cors::is_member_origin,
     error::ApiError,
     forward::{Forwarding, catch_up, is_from_master},
-    ui::is_member_origin,
 };
 use crate::{
-    caller::{Access, Caller},
+    caller::{Access, Caller, unknown_token},
     context::MasterContext,
     stored_errors::without_foreign_details,
 };
@@ -168,30 +168,6 @@ async fn authenticate(forwarding: &Arc<Forwarding>, headers: &HeaderMap) -> Resu
         return Err(ApiError::new(ProblemCode::NotCaughtUp, detail));
     }
     Caller::identify(ctx, sha256).ok_or_else(unknown_token)
-}
-
-/// Fails if the token was revoked or has expired while the request waited for its body or for a leader.
-pub(super) fn recheck(ctx: &MasterContext, parts: &Parts) -> Result<(), ApiError> {
-    let Some(caller) = parts.extensions.get::<Caller>() else {
-        return Ok(());
-    };
-    match Caller::identify(ctx, caller.sha256) {
-        Some(now)
-            if now.role >= caller.role
-                && now.restriction.scope == caller.restriction.scope
-                && now.membership == caller.membership =>
-        {
-            now.check_validity(ctx.now_ms())
-        }
-        _ => Err(unknown_token()),
-    }
-}
-
-fn unknown_token() -> ApiError {
-    ApiError::new(
-        ProblemCode::Unauthenticated,
-        "the token is unknown or was revoked",
-    )
 }
 
 /// Keeps other web sites from changing a cluster that has no tokens, even under `--allow-anonymous`. Browsers send `Origin` with every write.

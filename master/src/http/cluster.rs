@@ -4,16 +4,16 @@ use super::{
     ReadAt,
     auth::scoped,
     error::ApiError,
-    forward::Kind,
     json::JsonBody,
     json_at,
     params::{Params, Segment},
+    prepared::Kind,
     routes::{Context, Routes},
 };
 use crate::{
+    address::MemberAddress,
     backup,
     cluster_report::{cluster_report, cluster_status},
-    config::MemberAddress,
     consensus::{ChangeError, Changed, TransferError},
     context::MasterContext,
     work::{MAX_BACKUPS, at_most},

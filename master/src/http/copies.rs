@@ -3,10 +3,10 @@
 use super::{
     auth::scoped,
     error::ApiError,
-    forward::Kind,
     json_at,
-    lifecycle::model_not_found,
+    lookup::model_not_found,
     params::Params,
+    prepared::Kind,
     routes::{Context, Routes},
     source::model_view,
 };

@@ -1,29 +1,24 @@
 //! `POST /api/v1/model-distribution/jobs`, and what the routes that create jobs share.
 
-mod pin;
 mod push;
 mod source;
 #[cfg(test)]
 mod tests;
 
-pub(super) use pin::ResolvedPin;
-
 use super::{
     auth::scoped,
-    body::HeldBody,
     error::ApiError,
-    forward::{Kind, Prepared},
     jobs::status_response,
     json_at,
     openapi::JobOrPreview,
+    prepared::{Kind, Prepared},
     routes::{Context, Routes},
 };
 use crate::{
     caller::Access,
     context::MasterContext,
     intake::{self, Digests, Identity, Origin, Outcome, Request, Resolved, SeedChoice, SlowListings},
-    request::{JobRequest, json::read_json},
-    work::WorkSlots,
+    request::JobRequest,
 };
 use axum::{
     Extension,
@@ -176,7 +171,7 @@ fn validate(
             "must be at least 1",
         ));
     }
-    let checked = chosen_by.selector.iter().try_for_each(pin::check_selector);
+    let checked = chosen_by.selector.iter().try_for_each(intake::check_selector);
     checked.map_err(|why| ApiError::invalid(&format!("{pointer}/selector"), why))?;
 
     let mut job = examined.job;
@@ -292,22 +287,4 @@ fn digests(job: &mut ValidJob, extra_seeds: u32) -> Digests {
         digests.canonical = digest(job);
     }
     digests
-}
-
-/// The job id in a body that is not otherwise parsed.
-pub(super) async fn peek_job_id(slots: &WorkSlots, body: &HeldBody) -> Option<String> {
-    let held = body.clone();
-    slots
-        .parse(body.bytes.len(), move || peek(&held.bytes))
-        .await
-        .ok()?
-}
-
-fn peek(bytes: &[u8]) -> Option<String> {
-    #[derive(serde::Deserialize)]
-    struct Peek {
-        job_id: Option<String>,
-    }
-    let (Peek { job_id }, _) = read_json(bytes).ok()?;
-    job_id.filter(|id| JobId::parse(id).is_ok())
 }

@@ -5,7 +5,7 @@
 //! - A request is retried only if it had no effect or is idempotent. Reads are, and so are the retried writes: a create
 //!   always has a job id (generated before forwarding if the caller gave none), a second cancel gets the first one's
 //!   response, and a membership or leadership change that is already in effect does nothing.
-//! - Without a leader, a request is held for at most one election ([`crate::context::Options::hold`]). It then gets 503
+//! - Without a leader, a request is held for at most one election ([`crate::config::Options::hold`]). It then gets 503
 //!   `no_leader` if it cannot have taken effect, or else 504 `outcome_unknown` with the job id. A lost write also gets
 //!   504 if its retry reports no effect, which is true of the retry only.
 //! - A follower waits [`LEADER_WITHIN`] for a leader that has no quorum or is unreachable, and [`RESPONSE_TIMEOUT`] for all
@@ -20,12 +20,14 @@ mod forwarder;
 pub(super) mod reachability;
 
 use super::{
-    audit, auth,
+    audit,
     body::{self, BodyBudget, HeldBody},
     error::{ApiError, Elsewhere},
     params::{self, Consistency, Params},
+    prepared::{Kind, Prepared, peek_job_id},
 };
 use crate::{
+    caller::Caller,
     consensus::{Leadership, ReadError},
     context::{LEADER_WITHIN, MasterContext},
     stalls,
@@ -57,9 +59,6 @@ use tower::ServiceExt;
 pub(super) const HEADER_GENERATED_JOB_ID: &str = "x-mooncake-generated-job-id";
 /// The disk id of the master that a forwarded request is meant for, whose address another may have taken over.
 const HEADER_FORWARDED_TO: &str = "x-mooncake-forwarded-to";
-const HEADER_FORWARDED_FOR: &str = "x-forwarded-for";
-/// The maximum number of addresses that are kept from the `X-Forwarded-For` header.
-const MAX_FORWARDED_FOR: usize = 4;
 
 /// The response timeout, excluding a long poll's wait. Parsing and committing the largest body takes a few seconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -81,44 +80,6 @@ const STALLED: &str =
 
 /// The largest body of a prune request, which is enough to name about 25,000 versions.
 const MAX_PRUNE_BYTES: usize = 4 << 20;
-
-/// How a route is forwarded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
-    /// Changes nothing, and may be served from stale state if the caller asks for that.
-    Read,
-    /// Creates a job or applies a pin, with a body that can be large.
-    Create,
-    /// Cancels a job.
-    Cancel,
-    /// Changes the membership, the leader or the revoked keys. Idempotent, with a small body.
-    Membership,
-    /// Creates a job for a known model. Safe to send again, like [`Kind::Create`].
-    DerivedJob,
-    /// Deletes copies, or drains or removes a node.
-    Lifecycle,
-    /// Prunes models. Like [`Kind::Lifecycle`], but its body can list every version.
-    Prune,
-    /// Creates or revokes a token. Never sent again once it may have committed.
-    Token,
-    /// A read whose response is too large to buffer, and is streamed.
-    Download,
-}
-
-impl Kind {
-    fn is_read(self) -> bool {
-        matches!(self, Self::Read | Self::Download)
-    }
-}
-
-/// A request extension that the forwarding middleware prepares for the handler.
-#[derive(Clone, Debug)]
-pub(super) struct Prepared {
-    /// The request's body. It is ignored unless the route takes one.
-    pub body: HeldBody,
-    /// The job id to use if the body has none.
-    pub generated_job_id: JobId,
-}
 
 /// What the routes that need the leader share.
 pub(super) struct Forwarding {
@@ -211,7 +172,7 @@ async fn dispatch(
             return Err(ApiError::new(ProblemCode::NotCaughtUp, detail));
         }
         wait_applied(ctx, min_index).await?;
-        auth::recheck(ctx, &parts)?;
+        recheck_caller(ctx, &parts)?;
         parts.extensions.insert(consistency);
         return Ok(next.run(Request::from_parts(parts, Body::empty())).await);
     }
@@ -258,7 +219,7 @@ async fn dispatch(
                     let mut again = parts.clone();
                     again.uri = uri;
                     let handled = async {
-                        match auth::recheck(ctx, &parts) {
+                        match recheck_caller(ctx, &parts) {
                             Ok(()) => next.clone().run(Request::from_parts(again, Body::empty())).await,
                             Err(error) => error.into_response(),
                         }
@@ -451,6 +412,12 @@ async fn version_now(ctx: &MasterContext, parts: &mut Parts, params: &Params) ->
         .unwrap_or(0)
 }
 
+/// Checks the caller's token again, because the request may have waited for its body or for a leader.
+fn recheck_caller(ctx: &MasterContext, parts: &Parts) -> Result<(), ApiError> {
+    let caller = parts.extensions.get::<Caller>();
+    caller.map_or(Ok(()), |caller| caller.recheck(ctx))
+}
+
 /// Reads the body and does the checks that need no leader.
 async fn prepare(bodies: &BodyBudget, kind: Kind, parts: &Parts, body: Body) -> Result<Prepared, ApiError> {
     if kind == Kind::Create
@@ -495,23 +462,6 @@ pub(super) async fn catch_up(forwarding: &Arc<Forwarding>) -> bool {
         .get(HEADER_APPLIED_INDEX)
         .and_then(|index| index.to_str().ok()?.parse().ok());
     response.status().is_success() && wait_applied(&forwarding.ctx, index.unwrap_or(0)).await.is_ok()
-}
-
-/// The last addresses in `X-Forwarded-For`, ending with the one that the nearest proxy added.
-pub(super) fn forwarded_for(headers: &HeaderMap) -> Vec<IpAddr> {
-    let mut addresses: Vec<_> = headers
-        .get_all(HEADER_FORWARDED_FOR)
-        .iter()
-        .flat_map(|value| value.as_bytes().split(|byte| *byte == b','))
-        // Some proxies add the port.
-        .filter_map(|address| {
-            mooncake_proto::dns::split(str::from_utf8(address).ok()?.trim())
-                .0
-                .parse()
-                .ok()
-        })
-        .collect();
-    addresses.split_off(addresses.len().saturating_sub(MAX_FORWARDED_FOR))
 }
 
 async fn wait_applied(ctx: &MasterContext, min_index: u64) -> Result<(), ApiError> {
@@ -585,7 +535,7 @@ async fn given_up(
     }
     let job = match kind {
         Kind::Create | Kind::DerivedJob => Some(
-            super::create::peek_job_id(slots, &prepared.body)
+            peek_job_id(slots, &prepared.body)
                 .await
                 .unwrap_or_else(|| prepared.generated_job_id.to_string()),
         ),

@@ -3,12 +3,12 @@
 use super::{
     auth::scoped,
     error::ApiError,
-    forward::Kind,
     json_at,
+    live::with_waits,
     openapi::JobOrList,
     page::Page,
     params::{Consistency, Params, Segment, job_token},
-    read::with_waits,
+    prepared::Kind,
     routes::{Context, Routes},
     source::job_origin,
 };

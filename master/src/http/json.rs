@@ -1,6 +1,6 @@
 //! Small JSON bodies, and the warnings about them.
 
-use super::{body::check_content_type, error::ApiError, forward::Prepared};
+use super::{body::check_content_type, error::ApiError, prepared::Prepared};
 use crate::request::json::read_json;
 use axum::{extract::FromRequestParts, http::request::Parts};
 use mooncake_proto::api::Warning;

@@ -5,10 +5,10 @@ mod target;
 use super::{
     audit::ActedOn,
     error::ApiError,
-    forward::Kind,
     json::JsonBody,
     json_at,
     nodes::check_last_copies,
+    prepared::Kind,
     routes::{Context, Routes},
 };
 use crate::{

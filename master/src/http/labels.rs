@@ -3,11 +3,11 @@
 use super::{
     auth::scoped,
     error::ApiError,
-    forward::{Kind, Prepared},
     json::JsonBody,
     json_at,
-    nodes::node_id,
+    lookup::node_id,
     params::Segment,
+    prepared::{Kind, Prepared},
     routes::{Context, Routes},
 };
 use crate::context::MasterContext;

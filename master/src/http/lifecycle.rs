@@ -4,13 +4,14 @@ use super::{
     auth::scoped,
     create::{create_job, identity},
     error::ApiError,
-    forward::{Kind, Prepared},
     jobs::{own_job, parse_id},
     json::{JsonBody, Warned},
     json_at,
     params::Segment,
+    prepared::{Kind, Prepared},
     routes::{Context, Routes},
 };
+use super::{commit::commit, lookup::model_not_found};
 use crate::{
     caller::Access,
     context::MasterContext,
@@ -327,14 +328,6 @@ async fn deletions(State(ctx): Context, Extension(access): Extension<Access>) ->
     ))
 }
 
-/// Commits the change, and turns a refusal by the state machine into an error.
-pub(super) async fn commit(ctx: &MasterContext, change: Mutation) -> Result<(), ApiError> {
-    match ctx.consensus.commit(&change.at(ctx.now_ms())).await? {
-        reply if reply.is_refusal() => Err(ApiError::refused(reply)),
-        _ => Ok(()),
-    }
-}
-
 fn check_count(nodes: usize) -> Result<(), ApiError> {
     match nodes > MAX_TARGETS {
         true => Err(ApiError::invalid(
@@ -343,16 +336,4 @@ fn check_count(nodes: usize) -> Result<(), ApiError> {
         )),
         false => Ok(()),
     }
-}
-
-pub(super) fn model_not_found(access: &Access, model: &ModelRef) -> ApiError {
-    if !access.sees(model) {
-        let detail = "this model's id is outside the token's scope. GET /api/v1/whoami shows the scope";
-        return ApiError::new(ProblemCode::ModelNotFound, detail);
-    }
-    let detail = format!(
-        "there is no model {}. GET /api/v1/models lists the known ones",
-        cut(&model.to_string())
-    );
-    ApiError::new(ProblemCode::ModelNotFound, detail)
 }

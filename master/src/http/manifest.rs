@@ -3,10 +3,10 @@
 use super::{
     auth::scoped,
     error::ApiError,
-    forward::Kind,
     json_at,
-    lifecycle::model_not_found,
+    lookup::model_not_found,
     params::{Params, bad_token},
+    prepared::Kind,
     routes::{Context, Routes},
 };
 use crate::caller::Access;

@@ -1,12 +1,13 @@
 //! Routes that drain and remove nodes. They record the intent; the placement planner does the work.
 
+use super::lookup::node_id;
 use super::{
+    commit::commit,
     error::ApiError,
-    forward::Kind,
     json::JsonBody,
     json_at,
-    lifecycle::commit,
     params::{Params, Segment},
+    prepared::Kind,
     routes::{Context, Routes},
 };
 use crate::{context::MasterContext, intake, leader::Departure};
@@ -17,7 +18,6 @@ use mooncake_proto::{
     ids::NodeId,
     labels,
     manifest::Faults,
-    text::cut,
 };
 use mooncake_state::{MAX_AUTHORISE_NODES, log::Mutation};
 use std::{collections::BTreeSet, time::Duration};
@@ -239,9 +239,4 @@ fn progress(ctx: &MasterContext, node: NodeId, departure: Departure) -> DrainPro
         node_id: node,
         blocked: Some(blocked.collect()),
     }
-}
-
-pub(super) fn node_id(ctx: &MasterContext, text: &str) -> Result<NodeId, ApiError> {
-    intake::resolve_node(&ctx.consensus.state(), text)
-        .map_err(|why| ApiError::parameter(format!("node_id: {}", cut(&why))))
 }

@@ -3,11 +3,11 @@
 use super::{
     auth::scoped,
     error::ApiError,
-    forward::Kind,
     jobs::entry,
     json_at,
+    live::with_waits,
     params::{Consistency, Params},
-    read::with_waits,
+    prepared::Kind,
     routes::{Context, Routes},
 };
 use crate::retention::Retention;

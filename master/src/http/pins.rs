@@ -2,17 +2,17 @@
 
 use super::{
     auth::scoped,
-    create::ResolvedPin,
     error::ApiError,
-    forward::{Kind, Prepared},
     jobs::entry,
     json::{JsonBody, Warned},
     json_at,
-    lifecycle::model_not_found,
+    live::with_waits,
+    lookup::model_not_found,
     params::{Consistency, Params, Segment},
-    read::with_waits,
+    prepared::{Kind, Prepared},
     routes::{Context, Routes},
 };
+use crate::intake::ResolvedPin;
 use crate::{
     caller::Access,
     context::MasterContext,

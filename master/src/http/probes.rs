@@ -233,7 +233,7 @@ async fn metrics(State(ctx): State<Arc<MasterContext>>, headers: HeaderMap) -> R
         };
         text = at_most(slots, "pin metrics", encode).await.unwrap_or_default();
     }
-    text += &ctx.metrics.encode(&ctx);
+    text += &ctx.metrics.encode(&crate::scrape::read(&ctx));
     let kind = HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");
     // `doctor` reads the clock from this header. hyper's cached one stays in the future after a clock is set back.
     let date = [(header::DATE, httpdate::fmt_http_date(SystemTime::now()))];

@@ -3,9 +3,9 @@
 use super::{
     auth::scoped,
     error::ApiError,
-    forward::Kind,
     json::JsonBody,
     json_at,
+    prepared::Kind,
     routes::{Context, Routes},
 };
 use crate::{

@@ -1,20 +1,18 @@
 //! Routes that list nodes and models, and look up objects.
 
+use super::live::with_live;
 use super::{
     auth::scoped,
     error::ApiError,
-    forward::Kind,
     json_at,
-    nodes::node_id,
+    lookup::node_id,
     page::Page,
     params::{Consistency, Params, Segment, model_token},
+    prepared::Kind,
     routes::{Context, Routes},
     source::model_view,
 };
-use crate::{
-    caller::Access, consensus::StateAt, context::MasterContext, leader::Waits, retention::Retention,
-    work::at_most,
-};
+use crate::{caller::Access, context::MasterContext, retention::Retention, work::at_most};
 use axum::{Extension, extract::State, response::Response};
 use mooncake_proto::{
     api::{ModelList, NodeEntry, NodeList, ObjectLookup, ObjectView, ProblemCode, Role},
@@ -22,7 +20,7 @@ use mooncake_proto::{
     ids::{ModelRef, NodeId},
     manifest::MAX_OBJECT_ID_BYTES,
 };
-use mooncake_state::{Bytes, Live};
+use mooncake_state::Bytes;
 use std::collections::HashMap;
 use utoipa_axum::routes;
 
@@ -86,27 +84,6 @@ async fn node(
             }
         }
     })
-}
-
-/// Runs `read` on the state, together with the nodes' reported state if this master leads.
-pub(super) fn with_live<T>(
-    ctx: &MasterContext,
-    consistency: Consistency,
-    read: impl FnOnce(&StateAt, &dyn Live) -> T,
-) -> T {
-    with_waits(ctx, consistency, |state, live, _| read(state, live))
-}
-
-/// Like [`with_live`], and also passes the reasons for which unfinished placements wait.
-pub(super) fn with_waits<T>(
-    ctx: &MasterContext,
-    consistency: Consistency,
-    read: impl FnOnce(&StateAt, &dyn Live, &mut Waits<'_>) -> T,
-) -> T {
-    let facts = (consistency == Consistency::Linearizable).then(|| ctx.sessions.facts());
-    let (state, facts) = (ctx.consensus.state(), facts.as_deref());
-    let live = facts.map_or(&() as &dyn Live, |facts| facts);
-    read(&state, live, &mut Waits::new(&state, facts, ctx.now_ms()))
 }
 
 /// List model versions and their copies.

@@ -3,9 +3,9 @@
 use super::{
     auth::scoped,
     error::ApiError,
-    forward::Kind,
     json_at,
     params::Params,
+    prepared::Kind,
     routes::{Context, Routes},
 };
 use crate::caller::Access;

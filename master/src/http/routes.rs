@@ -2,9 +2,10 @@
 
 use super::{
     auth::{Rule, guard},
-    forward::{Forwarding, Kind, to_leader},
+    forward::{Forwarding, to_leader},
     openapi::Document,
     params::check_declared,
+    prepared::Kind,
 };
 use crate::context::MasterContext;
 use axum::{

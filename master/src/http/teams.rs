@@ -2,13 +2,13 @@
 
 use super::{
     auth::scoped,
+    commit::commit,
     error::ApiError,
-    forward::Kind,
     json::JsonBody,
     json_at,
-    lifecycle::commit,
     params::Segment,
     pins,
+    prepared::Kind,
     routes::{Context, Routes},
 };
 use crate::caller::Access;

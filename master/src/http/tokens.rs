@@ -3,10 +3,10 @@
 use super::{
     auth::scoped,
     error::ApiError,
-    forward::Kind,
     json::JsonBody,
     json_at,
     params::{Params, Segment},
+    prepared::Kind,
     routes::{Context, Routes},
 };
 use crate::{caller::Caller, context::MasterContext};

@@ -1,12 +1,13 @@
 //! The command line of the offline commands.
 
+use crate::address::dialled;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use mooncake_runtime::{help::keep_examples, input};
 
-use crate::config::{InitialCluster, dialled, hyphens};
+use crate::config::{InitialCluster, hyphens};
 
 /// The names of the offline commands, which appear as the first argument.
 pub(super) const NAMES: [&str; 3] = ["recover", "restore", "snapshot"];

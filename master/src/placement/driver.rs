@@ -19,6 +19,7 @@ use mooncake_proto::{
     pb::session as pb,
     pb::session::request::Body,
 };
+use mooncake_runtime::pacing::Pacing;
 use mooncake_state::{
     Cause, State,
     log::{Entry, Mutation},
@@ -36,12 +37,13 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// The pause after a plan is this multiple of the plan's duration, between `MIN_PAUSE` and `MAX_PAUSE`. The pause
-/// limits the planner's CPU use on a large fleet. It also batches work: concurrent jobs share a check, and nodes that
-/// join together share a job.
-const PAUSE_FACTOR: u32 = 9;
-const MIN_PAUSE: Duration = Duration::from_millis(10);
-const MAX_PAUSE: Duration = Duration::from_secs(1);
+/// The pause after a plan limits the planner's CPU use on a large fleet. It also batches work: concurrent jobs share a
+/// check, and nodes that join together share a job.
+const PACING: Pacing = Pacing {
+    factor: 9,
+    min: Duration::from_millis(10),
+    max: Duration::from_secs(1),
+};
 /// The maximum number of concurrent proposals. It is far below the consensus layer's limit, which leaves the rest to
 /// API callers.
 const MAX_PROPOSALS: usize = 64;
@@ -68,18 +70,18 @@ pub(crate) async fn run(ctx: &Arc<MasterContext>) {
         proposals: Semaphore::new(MAX_PROPOSALS),
         searches: Semaphore::new(MAX_SEARCHES),
     });
+    let timeouts = ctx.options.scheduler;
     let mut planner = Planner {
         config: Config {
-            grace_ms: ctx.options.node_grace.as_millis() as u64,
-            reconnect_window_ms: ctx.options.reconnect_window.as_millis() as u64,
+            grace_ms: timeouts.grace_ms,
+            reconnect_window_ms: timeouts.reconnect_window_ms,
             // Stay below the no-progress timeout, so that the target's attempt does not fail before the search starts.
-            isolation_ms: match ctx.options.no_progress {
-                Duration::ZERO => ctx.options.node_grace,
-                no_progress => ctx.options.node_grace.min(no_progress / 2),
+            isolation_ms: match timeouts.no_progress_ms {
+                0 => timeouts.grace_ms,
+                ms => timeouts.grace_ms.min(ms / 2),
             }
-            .max(MIN_ISOLATION)
-            .as_millis() as u64,
-            keep_partial_push_ms: match ctx.options.no_progress.as_millis() as u64 {
+            .max(MIN_ISOLATION.as_millis() as u64),
+            keep_partial_push_ms: match timeouts.no_progress_ms {
                 0 => KEEP_PARTIAL_PUSH_MS,
                 ms => ms,
             },
@@ -151,10 +153,10 @@ pub(crate) async fn run(ctx: &Arc<MasterContext>) {
         }
 
         let took = started.elapsed();
-        let pause = |factor: u32| sleep((took * factor).clamp(MIN_PAUSE, MAX_PAUSE));
+        let pause = |factor: u32| sleep(Pacing { factor, ..PACING }.pause_after(took));
         tokio::select! {
             biased;
-            () = pause(PAUSE_FACTOR) => {}
+            () = pause(PACING.factor) => {}
             _ = async { tokio::join!(pause(1), ctx.sessions.plan_awaited.notified()) } => {}
         }
         let expiry_ms = plan.valid_until_ms.saturating_sub(ctx.now_ms());

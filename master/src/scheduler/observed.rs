@@ -10,6 +10,7 @@ use super::{
     stalls::{Reported, ReportedWait, StallTimer},
     summary::Summary,
 };
+use crate::config::SchedulerConfig;
 use mooncake_proto::{
     api::EngineReport,
     digest::Digest,
@@ -40,27 +41,6 @@ pub(crate) struct Observed {
     pub cut_off: BTreeMap<NodeId, u64>,
     /// Whether leadership is about to move to a master that the `cut_off` nodes reach.
     pub is_bypassed: bool,
-}
-
-/// The scheduler's timeouts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct SchedulerConfig {
-    /// How long a new leader waits for nodes before it suspects them, or downloads a sealed model again.
-    pub reconnect_window_ms: u64,
-    /// How long a suspected node has to come back before it is down.
-    pub grace_ms: u64,
-    /// How long an attempt may stall on a connected node before it fails. 0 means no limit.
-    pub no_progress_ms: u64,
-}
-
-impl Default for SchedulerConfig {
-    fn default() -> Self {
-        Self {
-            reconnect_window_ms: 5_000,
-            grace_ms: 30_000,
-            no_progress_ms: 600_000,
-        }
-    }
 }
 
 /// The leader's one record of a connected node: what the node has reported, and what it was sent.

@@ -12,6 +12,7 @@ use mooncake_proto::{
     pb::session::master_frame::Body,
     time::batch_interval,
 };
+use mooncake_runtime::pacing::Pacing;
 use mooncake_state::{Pin, PinContent, Role, State};
 use prost::Message;
 use std::{
@@ -28,8 +29,12 @@ use tokio::{
 const SPREAD_US_PER_PIN: usize = 50;
 const MAX_SPREAD_US: usize = 5_000_000;
 
-/// The pause after a check for changes is this multiple of the check's duration.
-const PAUSE_FACTOR: u32 = 20;
+/// The pause between two checks for changes.
+const PACING: Pacing = Pacing {
+    factor: 20,
+    min: Duration::ZERO,
+    max: Duration::MAX,
+};
 
 /// While changes keep coming, building policies takes at most one core divided by this number, unless that would delay
 /// a policy by more than `MAX_BACKOFF`.
@@ -69,7 +74,7 @@ pub(crate) async fn announce_policy(ctx: &MasterContext) {
             None => ctx.sessions.policy.send_modify(|_| {}),
         }
         announced = Some(state);
-        tokio::time::sleep(started.elapsed() * PAUSE_FACTOR).await;
+        tokio::time::sleep(PACING.pause_after(started.elapsed())).await;
         if !applied.changed().await {
             return std::future::pending().await;
         }

@@ -177,7 +177,8 @@ impl Opening {
             }
             _ => return,
         };
-        let calls = Arc::new(Calls::new(&self.frames, self.ctx.options.no_progress));
+        let no_progress = Duration::from_millis(self.ctx.options.scheduler.no_progress_ms);
+        let calls = Arc::new(Calls::new(&self.frames, no_progress));
         let push_address = (register.push_url.clone(), register.push_secret.clone());
         let (node, about) = match convert::register(&register) {
             Ok(checked) => checked,

@@ -10,8 +10,9 @@ use hyper_util::{
 };
 use mooncake_master::{
     config::MemberAddress,
+    config::{Options, SchedulerConfig},
     consensus::{Consensus, Handle, Options as ConsensusOptions, Timers},
-    context::{MasterContext, Options},
+    context::MasterContext,
     serving::Serving,
 };
 use mooncake_testing::eventually;
@@ -76,8 +77,11 @@ pub fn options() -> Options {
         session_timeout: Duration::from_secs(300),
         suspect_after: Duration::from_millis(300),
         // The grace period is long enough for a test to see a node as suspected before it is down.
-        node_grace: Duration::from_secs(5),
-        reconnect_window: Duration::from_millis(500),
+        scheduler: SchedulerConfig {
+            grace_ms: 5000,
+            reconnect_window_ms: 500,
+            ..SchedulerConfig::default()
+        },
         // How long requests are held during an election. A longer election fails the test.
         hold: Duration::from_secs(50),
         ..Options::default()

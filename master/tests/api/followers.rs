@@ -166,7 +166,7 @@ async fn state_survives_the_loss_of_the_leader() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn request_without_a_quorum_gets_no_leader_while_stale_reads_still_work() -> Result<()> {
-    let options = mooncake_master::context::Options {
+    let options = mooncake_master::config::Options {
         hold: std::time::Duration::from_millis(500),
         ..super::cluster::options()
     };

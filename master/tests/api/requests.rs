@@ -535,7 +535,7 @@ async fn require_checksums_refuses_new_jobs_but_not_retries_of_existing_ones() -
     body["target_nodes"] = json!(["127.0.0.1:25001"]);
     body["replica_policy"] = json!({"target_replica_count": 1});
     assert_eq!(cluster.post(0, JOBS, &body).await?.status, 201);
-    let strict = mooncake_master::context::Options {
+    let strict = mooncake_master::config::Options {
         require_checksums: true,
         ..super::cluster::options()
     };

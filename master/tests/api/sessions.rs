@@ -109,8 +109,11 @@ async fn a_lost_node_is_suspected_then_down_and_comes_back() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn deregistered_node_is_down_without_a_grace_period() -> Result<()> {
-    let options = mooncake_master::context::Options {
-        node_grace: std::time::Duration::from_secs(3600),
+    let options = mooncake_master::config::Options {
+        scheduler: mooncake_master::config::SchedulerConfig {
+            grace_ms: 3_600_000,
+            ..super::cluster::options().scheduler
+        },
         ..super::cluster::options()
     };
     let cluster = TestCluster::start_with(1, options).await?;

@@ -7,19 +7,14 @@ use super::{create_job, identity};
 use crate::{
     caller::Access,
     context::MasterContext,
-    http::{error::ApiError, forward::Prepared},
+    http::{error::ApiError, prepared::Prepared},
     intake::{self, Caller, FromSource, Request, SeedChoice, Seeding, SlowListings, SourceRequest, Staged},
     placement::{is_available, is_path},
 };
 use axum::response::Response;
-use mooncake_model_files::{
-    Weights,
-    signature::{REFUSAL, Signature},
-};
 use mooncake_proto::{
-    api::{ListRequest, ListSource, MODEL_SCHEME, PIN_SCHEME, ProblemCode, SourceJob, Warning},
-    manifest::{MAX_DETACHED_SIGNATURE_BYTES, MAX_URL_BYTES, Terms},
-    source::Source,
+    api::{ListRequest, ProblemCode, SourceJob, Warning},
+    manifest::Terms,
 };
 use mooncake_state::RefName;
 use std::sync::Arc;
@@ -39,10 +34,10 @@ pub(super) async fn create(
         keep_metadata: job.keep_metadata,
         model: job.model.clone(),
     };
-    let list = list_request(access, files, job.weights, job.signature.clone(), job.dry_run)?;
+    let list = intake::list_request(access, files, job.weights, job.signature.clone(), job.dry_run)?;
     job.weights = list.weights.clone();
     let identity = identity(prepared, job.job_id.clone(), job.digest().into(), job.dry_run)?;
-    check_source(access, &job.source)?;
+    intake::check_source(access, &job.source)?;
     let (id, digest, extra_seeds) = (
         identity.id.clone(),
         identity.digests.canonical,
@@ -97,50 +92,4 @@ pub(super) async fn create(
         Ok((request, version))
     };
     create_job(ctx, access, identity, resolve).await
-}
-
-/// Validates the options of a listing, and gives `weights` its usual spelling.
-pub(super) fn list_request(
-    access: &Access,
-    files: ListRequest,
-    weights: Option<String>,
-    signature: Option<String>,
-    dry_run: bool,
-) -> Result<ListSource, ApiError> {
-    let weights = weights.map(|text| text.parse::<Weights>()).transpose();
-    let weights = weights.map_err(|why| ApiError::invalid("/weights", why))?;
-    check_signature(signature.as_deref())?;
-    let mut list = ListSource::default();
-    (list.request, list.weights) = (files, weights.map(|weights| weights.to_string()));
-    (list.signature, list.scope, list.is_detailed) = (signature, access.scope().cloned(), dry_run);
-    Ok(list)
-}
-
-fn check_signature(text: Option<&str>) -> Result<(), ApiError> {
-    let why = match text {
-        None => return Ok(()),
-        Some(text) if text.len() > MAX_DETACHED_SIGNATURE_BYTES => format!(
-            "it has {} bytes, and the limit is {MAX_DETACHED_SIGNATURE_BYTES}. Store it in the source as model.sig",
-            text.len()
-        ),
-        Some(text) => match Signature::parse(text.as_bytes()) {
-            Ok(_) => return Ok(()),
-            Err(why) => format!("{REFUSAL}: {why}"),
-        },
-    };
-    Err(ApiError::invalid("/signature", why))
-}
-
-pub(super) fn check_source(access: &Access, source: &str) -> Result<(), ApiError> {
-    if source.trim().is_empty() || source.len() > MAX_URL_BYTES {
-        let detail = format!("give a source of at most {MAX_URL_BYTES} bytes, such as hf://org/name");
-        return Err(ApiError::invalid("/source", detail));
-    }
-    let is_staged = |source: &&str| source.starts_with(MODEL_SCHEME) || source.starts_with(PIN_SCHEME);
-    let checked = access.check_sources([source.trim()].into_iter().filter(|source| !is_staged(source)));
-    // Report a malformed source as invalid rather than denied, because no wider token would allow it.
-    checked.map_err(|denied| match Source::parse(source.trim()) {
-        Ok(_) => denied,
-        Err(why) => ApiError::invalid("/source", why.to_string()),
-    })
 }

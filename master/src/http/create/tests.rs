@@ -39,26 +39,3 @@ fn spelling_of_a_sha256_does_not_change_the_request_digest() {
         });
     assert!(lower == upper && lower != other);
 }
-
-#[test]
-fn peek_job_id_finds_only_a_valid_top_level_id() {
-    assert_eq!(
-        peek(br#"{"manifest":{"job_id":"inner"},"job_id":"outer"}"#).as_deref(),
-        Some("outer")
-    );
-    assert_eq!(peek(br#"{"manifest":{"job_id":"inner"}}"#), None);
-    assert_eq!(peek(br#"{"job_id":"not/valid"}"#), None);
-    assert_eq!(peek(b"nonsense"), None);
-}
-
-#[tokio::test]
-async fn peek_job_id_in_a_large_body_waits_for_a_parse_slot() {
-    let text = format!(r#"{{"x": "{}", "job_id": "late"}}"#, " ".repeat(1 << 20));
-    let body = HeldBody::for_tests(text.into_bytes().into());
-    let slots = WorkSlots::default();
-    let busy = slots.large_parses.acquire().await.unwrap();
-    let mut peeked = Box::pin(peek_job_id(&slots, &body));
-    assert!(futures_util::poll!(peeked.as_mut()).is_pending());
-    drop(busy);
-    assert_eq!(peeked.await.as_deref(), Some("late"));
-}

@@ -1,6 +1,10 @@
 //! Sends one request to another master, and says whether it may have taken effect.
 
-use super::{HEADER_FORWARDED_FOR, HEADER_GENERATED_JOB_ID, Kind, Prepared, connector::MasterConnector};
+use super::{HEADER_GENERATED_JOB_ID, connector::MasterConnector};
+use crate::http::{
+    forwarded_for::HEADER_FORWARDED_FOR,
+    prepared::{Kind, Prepared},
+};
 use crate::{
     context::{LEADER_WITHIN, MasterContext},
     http::params::Params,

@@ -1,44 +1,37 @@
 //! Validates a pin request, and resolves its source or manifest in the same way as a job's.
 
-use super::source;
+mod settings;
+mod warnings;
+
+pub(crate) use settings::check_selector;
+
 use crate::{
     caller::Access,
     context::MasterContext,
-    http::error::ApiError,
-    intake::{
-        self, Authorized, Caller, MAX_SEEDS, Origin, Resolved, Seeding, SlowListings, SourceRequest, Staged,
-        Use,
-    },
+    intake::{self, Authorized, Caller, Origin, Resolved, Seeding, SlowListings, SourceRequest, Staged, Use},
     placement,
+    problem::ApiError,
     request::{MAX_SOURCE_REQUEST_BYTES, json::read_json, source_request_too_large},
 };
 use bytes::Bytes;
-use mooncake_model_files::lost_in_update;
 use mooncake_proto::{
     api::{
-        Fit, ListRequest, MaxReloading, OptionKind, PIN_SCHEME, PUSH_SOURCE, PinRequest, PinSpec,
-        SourceOptions, VersionRequest, Warning, WarningCode, listed_source, parse_pin_name, without_secrets,
+        Fit, ListRequest, MaxReloading, PIN_SCHEME, PUSH_SOURCE, PinRequest, SourceOptions, VersionRequest,
+        Warning, WarningCode, listed_source, parse_pin_name, without_secrets,
     },
-    ids::{ModelRef, NodeId},
-    manifest::{DEFAULT_MAX_ATTEMPTS, Faults, MAX_ATTEMPTS, MAX_DEADLINE_S, Manifest, PRIORITY_RANGE},
-    names::is_subset,
+    ids::NodeId,
     text::cut,
 };
 use mooncake_state::{
     Pin, PinContent, PinSettings, PinTerms, Reply, State,
     log::{Mutation, PinChange},
 };
-use std::{collections::BTreeMap, mem::take, sync::Arc};
-
-const DEFAULT_KEEP: u32 = 2;
-const MAX_KEEP: u32 = 10;
-/// The maximum number of nodes that a pin names or counts, because their ids must fit into a log entry.
-const MAX_NODES: u32 = 1024;
-const MAX_OWNER_BYTES: usize = 512;
-const MAX_SELECTOR_BYTES: usize = 4096;
+use settings::{check_owner, settings};
+use std::{mem::take, sync::Arc};
+use warnings::{dropped_filters, dropped_model_id, leaves_scope, lost_files};
 
 /// A valid request.
-pub(in crate::http) struct ResolvedPin {
+pub(crate) struct ResolvedPin {
     /// The request, from which the settings and the manifest have been taken.
     pub body: PinRequest,
     pub settings: PinSettings,
@@ -114,7 +107,7 @@ impl ResolvedPin {
             keep_metadata: body.keep_metadata,
             model: take(&mut body.model),
         };
-        let list = source::list_request(
+        let list = intake::list_request(
             access,
             files,
             body.weights.take(),
@@ -168,7 +161,7 @@ impl ResolvedPin {
                 Err(source_request_too_large(body_bytes))
             }
             (Some(source), ..) => {
-                source::check_source(access, source)?;
+                intake::check_source(access, source)?;
                 let (files, weights) = (&list.request, list.weights.as_deref());
                 self.options = SourceOptions::new(
                     files.model.model_id.as_deref(),
@@ -474,180 +467,5 @@ impl ResolvedPin {
             planned_bytes: &self.body.planned_bytes,
         };
         Ok(placement::fit::check(ctx, access, &after, wanted).await)
-    }
-}
-
-/// Warns if the new version lacks files that the pin's current version has.
-async fn lost_files(ctx: &MasterContext, name: &str, new: &Resolved) -> Result<Option<Warning>, ApiError> {
-    let (state, new) = (ctx.consensus.state(), new.manifest.bytes.clone());
-    let current = state
-        .pin(name)
-        .and_then(|pin| state.blob(&pin.current.content.manifest));
-    let Some(old) = current.cloned() else {
-        return Ok(None);
-    };
-    let bytes = old.len() + new.len();
-    let check = move || {
-        let both = [
-            Manifest::decode(&old).ok()?.files,
-            Manifest::decode(&new).ok()?.files,
-        ];
-        let [old, new] = both
-            .each_ref()
-            .map(|files| Vec::from_iter(files.iter().map(|file| (&*file.path, file.size_bytes))));
-        let detail = format!(
-            "it has {}, unlike the pin's current version",
-            lost_in_update(&old, &new)?
-        );
-        Some(Warning::new(WarningCode::MissingShard, detail))
-    };
-    ctx.slots.parse(bytes, check).await
-}
-
-fn check_owner(owner: String) -> Result<String, ApiError> {
-    if (1..=MAX_OWNER_BYTES).contains(&owner.len()) && owner.bytes().all(|b| b.is_ascii_graphic()) {
-        return Ok(owner);
-    }
-    let detail = format!("use 1 to {MAX_OWNER_BYTES} printable ASCII characters without spaces");
-    Err(ApiError::invalid("/owner", detail))
-}
-
-/// Warns if an update to another version omits an option that selected the files of the pin's latest one.
-fn dropped_filters(state: &State, name: &str, model: &ModelRef, options: &SourceOptions) -> Option<Warning> {
-    let pin = state.pin(name)?;
-    let latest = Some(&pin.latest().content.model).filter(|latest| *latest != model)?;
-    let dropped = match state.pin_request(name, latest) {
-        Some((_, earlier)) => {
-            // Options of kind `Other` are defined by the caller, and are compared only by their first word.
-            let is_kept = |(kind, text): (_, &str)| {
-                let is_same = |other: &str| {
-                    kind != OptionKind::Other || other.split(' ').next() == text.split(' ').next()
-                };
-                options
-                    .filters()
-                    .any(|(other, text)| other == kind && is_same(text))
-            };
-            let dropped = earlier.filters().filter(|option| !is_kept(*option));
-            Vec::from_iter(dropped.map(|(_, text)| text)).join(" ")
-        }
-        // An earlier release did not record the filters, but a subset revision shows that there were some.
-        None if is_subset(latest) && options.filters().next().is_none() => "--include or --exclude".into(),
-        None => String::new(),
-    };
-    let detail = format!(
-        "pin {name}: this update drops the filters of the version before it ({dropped}), and may stage more files. Repeat them with each source"
-    );
-    (!dropped.is_empty()).then(|| Warning::new(WarningCode::FiltersDropped, detail))
-}
-
-/// Warns if the update gets another id because it omits the option that named the pin's latest version.
-fn dropped_model_id(state: &State, name: &str, model: &ModelRef, options: &SourceOptions) -> Option<Warning> {
-    let latest = &state.pin(name)?.latest().content.model;
-    let was_named = state.pin_request(name, latest)?.1.has(OptionKind::ModelId);
-    let is_dropped = was_named && !options.has(OptionKind::ModelId) && latest.model_id != model.model_id;
-    let detail = format!(
-        "pin {name}: this update has the model id {}, so engines that load {1} keep the old version. Repeat --model-id {1} with each source",
-        cut(&model.model_id),
-        cut(&latest.model_id)
-    );
-    is_dropped.then(|| Warning::new(WarningCode::ModelIdDropped, detail))
-}
-
-/// Warns if the version would hide the pin from a team that created or updated it.
-fn leaves_scope(state: &State, name: &str, model: &ModelRef) -> Option<Warning> {
-    let (token, _) = state
-        .pin_scopes(name)
-        .filter(|_| state.team_of_pin(name).is_none())
-        .find(|(_, scope)| !scope.has_model(&model.model_id))?;
-    Some(Warning::new(
-        WarningCode::PinLeavesScope,
-        format!(
-            "pin {name}: {} is outside the scope of token '{token}', which loses the pin while it keeps this version. To undo \
-             that, roll back and set --keep 1",
-            cut(&model.model_id)
-        ),
-    ))
-}
-
-pub(super) fn check_selector(selector: &BTreeMap<String, String>) -> Result<(), String> {
-    let bytes: usize = selector.iter().map(|(key, value)| key.len() + value.len()).sum();
-    match bytes > MAX_SELECTOR_BYTES {
-        true => Err(format!("the labels exceed {MAX_SELECTOR_BYTES} bytes")),
-        false => Ok(()),
-    }
-}
-
-/// Fills in the defaults, or reports every invalid field.
-fn settings(spec: PinSpec) -> Result<PinSettings, ApiError> {
-    let mut faults = Faults::default();
-    let mut reject =
-        |field: &str, detail: String| faults.push(format!("/settings/{field}"), "invalid", detail);
-    let policy = spec.policy.unwrap_or_default();
-    for (field, value, max) in [
-        ("count", spec.count.map(u64::from), MAX_NODES.into()),
-        ("keep", spec.keep.map(u64::from), MAX_KEEP.into()),
-        ("seeds", spec.seeds.map(u64::from), MAX_SEEDS.into()),
-        (
-            "policy/max_attempts",
-            policy.max_attempts.map(u64::from),
-            MAX_ATTEMPTS.into(),
-        ),
-        ("policy/deadline_s", policy.deadline_s, MAX_DEADLINE_S),
-    ] {
-        if let Some(value) = value.filter(|value| !(1..=max).contains(value)) {
-            reject(field, format!("{value} is not between 1 and {max}"));
-        }
-    }
-    let priority = i8::try_from(spec.priority.unwrap_or(0)).unwrap_or(i8::MAX);
-    if !PRIORITY_RANGE.contains(&priority) {
-        reject(
-            "priority",
-            format!("must be {} to {}", PRIORITY_RANGE.start(), PRIORITY_RANGE.end()),
-        );
-    }
-    if spec.target_nodes.is_some() == (spec.selector.is_some() || spec.count.is_some()) {
-        reject("target_nodes", intake::TARGETS_ADVICE.into());
-    }
-    if spec
-        .target_nodes
-        .as_ref()
-        .is_some_and(|nodes| !(1..=MAX_NODES as usize).contains(&nodes.len()))
-    {
-        reject(
-            "target_nodes",
-            format!("name 1 to {MAX_NODES} nodes, or use a selector"),
-        );
-    }
-    let selector = spec.selector.unwrap_or_default();
-    if let Err(why) = check_selector(&selector) {
-        reject("selector", why);
-    }
-    let mut node = |field: &str, text: &str| {
-        NodeId::parse(text)
-            .map_err(|why| reject(field, cut(&why).into()))
-            .ok()
-    };
-    let named = spec
-        .target_nodes
-        .iter()
-        .flatten()
-        .take(MAX_NODES as usize)
-        .enumerate();
-    let settings = PinSettings {
-        nodes: named
-            .filter_map(|(at, text)| node(&format!("target_nodes/{at}"), text))
-            .collect(),
-        selector,
-        count: spec.count,
-        keep: spec.keep.unwrap_or(DEFAULT_KEEP),
-        seed: spec.seed_node_id.and_then(|text| node("seed_node_id", &text)),
-        extra_seeds: spec.seeds.unwrap_or(1).saturating_sub(1),
-        priority,
-        max_attempts: policy.max_attempts.unwrap_or(DEFAULT_MAX_ATTEMPTS),
-        deadline_s: policy.deadline_s,
-    };
-    match faults.is_empty() {
-        true => Ok(settings),
-        false => Err(ApiError::faults(faults)),
     }
 }

@@ -16,7 +16,7 @@ use prometheus_client::{
 };
 use std::collections::HashMap;
 
-pub(super) fn read(ctx: &MasterContext) -> Registry {
+pub(crate) fn read(ctx: &MasterContext) -> Registry {
     let mut metrics = Scrape::default();
     metrics.add_consensus(ctx);
     metrics.add_state(ctx);
