@@ -1,34 +1,60 @@
-//! Checks that the modules of a crate import only from their own layer and from lower ones.
+//! Checks that the modules of a crate import only from lower layers.
 
 use std::{fs, path::Path};
 
-/// The layers of `master`, lowest first, one per line. A module may import only from its own line and earlier ones.
+/// The layers of `master`, lowest first, one per line. A module may import only from earlier lines.
 const MASTER: &[&str] = &[
-    "clock resources stalls threads manifests waiters",
-    "config consensus",
-    "backup offline problem work",
+    "address clock manifests resources stalls waiters",
+    "threads",
+    "consensus",
+    "config",
+    "backup offline problem",
+    "work",
     "request",
     "stored_errors",
     "scheduler",
-    "cluster_report context leader metrics",
+    "metrics",
+    "leader",
+    "context",
+    "cluster_report",
+    "scrape",
     "audit caller",
     "proposals retention",
     "keys",
     "placement",
-    "intake pin_metrics pin_watch reloads",
+    "intake pin_watch reloads",
+    "pin_metrics",
     "session",
     "reconciler",
     "http",
     "serving",
     "server",
-    "program lib main",
+    "lib main program",
+];
+
+/// The modules of `master/src/http`: shared types, middleware, the route table, and handlers.
+const HTTP: &[&str] = &[
+    "admin_file error forwarded_for listener location page source",
+    "body commit lookup params",
+    "live prepared",
+    "json",
+    "audit cors",
+    "forward",
+    "auth",
+    "openapi",
+    "routes",
+    "cluster copies jobs labels manifest nodes probes prune read refs tokens ui",
+    "create keys overview pins",
+    "lifecycle teams",
 ];
 
 const CLIENT: &[&str] = &[
-    "activity bits progress budget checksum downlink etag memory pieces rate traffic",
+    "activity bits budget checksum downlink pieces progress rate traffic",
+    "memory",
     "resources",
     "store",
-    "awaited engines policy scrub task transport",
+    "engines policy scrub task transport",
+    "awaited",
     "revocations source",
     "swarm",
     "access_log config signatures",
@@ -38,7 +64,21 @@ const CLIENT: &[&str] = &[
     "hub metrics",
     "http",
     "node",
-    "fuzzing program lib main",
+    "fuzzing lib main program",
+];
+
+/// The modules of `client/src/store`. `LocalCopy`, `StoreContext` and `Checker` refer to each other, and
+/// modules that are joined with `+` form such a cycle.
+const STORE: &[&str] = &[
+    "bulk crash crash_points descriptors direct held min_free model_locks naming recent sample",
+    "types",
+    "error",
+    "durable fault tree",
+    "fences journal records writers",
+    "held_blocks layout+manifests version",
+    "trash usage",
+    "adopt+begin+check+checker+context+damage+data_dir+finished+local_copy+locks+phase+recover+reuse+space+state",
+    "commit flush identity publish published_file read remove resume sync testing write",
 ];
 
 /// The modules of `client/src/source`.
@@ -80,7 +120,7 @@ const CTL: &[&str] = &[
     "cluster dev man teams tokens",
     "cli",
     "commands",
-    "program lib main",
+    "lib main program",
 ];
 
 /// The top-level modules that the code names after `root`, such as `crate::`.
@@ -107,13 +147,16 @@ fn imports<'a>(code: &'a str, root: &str) -> Vec<&'a str> {
     names
 }
 
-/// Lists the imports below the directory `sources` that reach a higher layer. `prefix` is the Rust path of that
+/// Lists the imports below the directory `sources` that reach no lower layer. `prefix` is the Rust path of that
 /// directory, such as `crate::`.
 fn upward_imports(sources: &str, prefix: &str, layers: &[&str]) -> Vec<String> {
     let layer = |module: &str| {
-        layers
-            .iter()
-            .position(|line| line.split(' ').any(|name| name == module))
+        layers.iter().enumerate().find_map(|(number, line)| {
+            let cycle = line
+                .split(' ')
+                .find(|cycle| cycle.split('+').any(|name| name == module))?;
+            Some((number, cycle))
+        })
     };
     let mut found = Vec::new();
     for entry in walkdir::WalkDir::new(sources) {
@@ -131,7 +174,7 @@ fn upward_imports(sources: &str, prefix: &str, layers: &[&str]) -> Vec<String> {
         for root in [prefix, &"super::".repeat(modules.len())] {
             let upward = imports(&code, root)
                 .into_iter()
-                .filter(|name| layer(name) > Some(own));
+                .filter(|name| layer(name).is_some_and(|other| other != own && other.0 >= own.0));
             found.extend(upward.map(|name| format!("{path} imports {name}")));
         }
     }
@@ -139,14 +182,21 @@ fn upward_imports(sources: &str, prefix: &str, layers: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn no_module_imports_from_a_higher_layer() {
-    assert_eq!(upward_imports("../../master/src", "crate::", MASTER), [""; 0]);
-    assert_eq!(upward_imports("../../client/src", "crate::", CLIENT), [""; 0]);
-    assert_eq!(
-        upward_imports("../../client/src/source", "source::", SOURCE),
-        [""; 0]
-    );
-    assert_eq!(upward_imports("../../ctl/src", "crate::", CTL), [""; 0]);
+fn modules_import_only_from_lower_layers() {
+    for (sources, prefix, layers) in [
+        ("master/src", "crate::", MASTER),
+        ("master/src/http", "http::", HTTP),
+        ("client/src", "crate::", CLIENT),
+        ("client/src/source", "source::", SOURCE),
+        ("client/src/store", "store::", STORE),
+        ("ctl/src", "crate::", CTL),
+    ] {
+        assert_eq!(
+            upward_imports(&format!("../../{sources}"), prefix, layers),
+            [""; 0],
+            "in {sources}"
+        );
+    }
 }
 
 #[test]
@@ -159,7 +209,7 @@ fn every_form_of_an_upward_import_is_found() {
         upward_imports(
             sources.path().to_str().unwrap(),
             "crate::",
-            &["low", "a b c d high"]
+            &["low a", "b c d high"]
         ),
         ["a", "b", "d", "c"].map(|name| format!("low imports {name}"))
     );
