@@ -162,7 +162,10 @@ impl Reader<'_> {
                 self.count(1, value.len(), line)?;
                 let is_plain = core_tag(&event, line)?
                     .map_or(matches!(style, ScalarStyle::Plain { .. }), |tag| tag != "str");
-                node(Kind::Scalar((**value).into()), is_plain, 0)
+                // The parser gives an omitted value the text `~`.
+                let is_omitted = matches!(style, ScalarStyle::Plain { implicit: true, .. });
+                let text = if is_omitted { "" } else { value };
+                node(Kind::Scalar(text.into()), is_plain, 0)
             }
             Event::Alias { anchor_id, .. } => {
                 let anchored = self.anchors.get(anchor_id).cloned();
