@@ -85,8 +85,9 @@ def wait(
     options: Sequence[str] = (),
 ) -> Path:
     """Returns the directory of a pin or model on this node, once it is staged. `timeout` is in seconds."""
-    deadline = None if timeout is None else f"{round(timeout * 1000)}ms"
-    return Path(_run("wait", _flags({"root": root, "node": node, "deadline": deadline}, options), name)["path"])
+    max_wait = None if timeout is None else f"{round(timeout * 1000)}ms"
+    arguments = _flags({"root": root, "node-url": node, "max-wait": max_wait}, options)
+    return Path(_run("wait", arguments, name)["path"])
 
 
 def _check_push(pin: str, model_id: str | None, selector: Mapping[str, str] | None, options: Sequence[str]) -> None:

@@ -243,8 +243,8 @@ async fn a_running_cluster_moves_to_tls_and_completes_a_job_after_every_restart(
     let wait = [
         "wait",
         "m",
-        "--deadline=30s",
-        "--node",
+        "--max-wait=30s",
+        "--node-url",
         &cluster.client_endpoints[0],
     ];
     for args in [&["nodes"][..], &wait] {

@@ -46,7 +46,7 @@ impl Engines {
                 .await
         };
         push("--max-reloading=1").await?;
-        let node = format!("--node={}", fleet.cluster.client_endpoints[0]);
+        let node = format!("--node-url={}", fleet.cluster.client_endpoints[0]);
         let _follow = fleet.background(
             "other",
             &["follow", "other", &node, "--exec=true", "--min-healthy=0s"],

@@ -47,7 +47,7 @@ spec:
           args:
             - {{ quote $engine.model }}
             - {{ print "--root=" .Values.client.hostPath | quote }}
-            - {{ print "--deadline=" $engine.deadline | quote }}
+            - {{ print "--max-wait=" $engine.deadline | quote }}
           {{- include "mooncake.securityContext" list | nindent 10 }}
           resources:
             requests: {cpu: 10m, memory: 32Mi}
