@@ -8,7 +8,7 @@ cd "$(dirname "$0")/.."
 config='# Written by scripts/rocksdb.sh.
 [build]
 rustc-workspace-wrapper = "scripts/rustc.sh"'
-[ -e .cargo/local.toml ] || echo "$config" >.cargo/local.toml
+grep -qs scripts/rustc.sh .cargo/local.toml || echo "$config" >.cargo/local.toml
 [ -z "${ROCKSDB_COMPILE:-}${ROCKSDB_LIB_DIR:-}" ] || exit 0
 . scripts/env.sh
 

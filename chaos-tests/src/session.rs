@@ -48,7 +48,7 @@ impl NodeSession {
         Self::join_as(master, Self::registration(id), secret).await
     }
 
-    /// The default registration, for an empty 1 TiB store. A node that uses it must respond to the leader's requests.
+    /// The default registration, for an empty 1 TiB store.
     pub fn registration(id: &str) -> pb::Register {
         pb::Register {
             node_id: id.into(),

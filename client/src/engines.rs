@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn silent_engine_is_hidden_but_keeps_its_lease_across_a_node_restart() {
+    fn engine_that_stops_reporting_leaves_the_list_but_its_model_stays_protected() {
         let dir = tempfile::tempdir().unwrap();
         let (root, start, engines) = (dir.path(), Instant::now(), Engines::default());
         for path in [".mooncake", "m/v1", "m/v2"] {

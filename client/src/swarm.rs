@@ -230,10 +230,6 @@ impl Swarm {
         resources: Arc<Resources>,
     ) -> Self {
         let limits = resources.limits;
-        let hello = Arc::new(HelloConfig {
-            features: hello.features,
-            ..HelloConfig::clone(&hello)
-        });
         let coding = Arc::new(Coding::new(
             compression,
             store.clone(),

@@ -94,8 +94,7 @@ async fn get(api: &Api, name: &ModelName, format: Format) -> Result<(), Failure>
     struct Described {
         #[serde(flatten)]
         details: ModelDetails,
-        #[serde(skip_serializing_if = "Option::is_none")]
-        manifest: Option<ManifestSpec>,
+        manifest: ManifestSpec,
     }
     let model = resolve(api, name, Purpose::Read).await?.model_ref;
     let details = api.model_details(&model).await?;
@@ -103,23 +102,10 @@ async fn get(api: &Api, name: &ModelName, format: Format) -> Result<(), Failure>
         Format::Table => MAX_SHOWN_FILES,
         Format::Json => usize::MAX,
     };
-    let manifest = match api.manifest(&model, max_files).await {
-        Err(e) if e.is(ProblemCode::NotFound) => {
-            note("the files are not shown, because a master runs an earlier release");
-            None
-        }
-        other => Some(other?),
-    };
+    let manifest = api.manifest(&model, max_files).await?;
     output::print(format, &Described { details, manifest }, |it| {
-        let files = it
-            .manifest
-            .as_ref()
-            .map(|all| output::manifest_files(all, it.details.model.files));
-        format!(
-            "{}\n{}",
-            output::model_details(&it.details),
-            files.unwrap_or_default()
-        )
+        let files = output::manifest_files(&it.manifest, it.details.model.files);
+        format!("{}\n{files}", output::model_details(&it.details))
     });
     Ok(())
 }

@@ -708,7 +708,7 @@ async fn invalid_configurations_exit_with_the_reason() {
 
     // A data directory cannot be reused with another node id or cluster id.
     let mut first = Binary::run(&[&ports[..], &["--bootstrap"]].concat());
-    first.says("leading").await;
+    first.says("serving as leader").await;
     first.signal("INT");
     assert!(first.end().await.success());
     failing(&[&ports[..], &["--node-id", "2"]].concat(), 1, "node id").await;

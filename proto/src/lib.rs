@@ -67,7 +67,5 @@ pub const MAX_NODE_REQUESTS: usize = 128;
 pub const MAX_PULLS: usize = 32;
 /// Longest time that a node spends on one listing.
 pub const LISTING_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1800);
-/// Failure code: a copy that was staged is damaged or absent.
-pub const COPY_LOST: &str = failure::Code::CopyLost.name();
 /// The maximum number of versions that a node offers its peers as bases for deltas.
 pub const MAX_BASES: usize = 4;

@@ -102,7 +102,7 @@ fn invalid_settings_are_rejected_with_an_error_that_names_them() {
         (&["--data-address", "0.0.0.0:1"], "--advertise-address"),
         (&["--data-address", "::1:5"], "--data-address"),
         (&["--data-address", "nonsense"], "--data-address"),
-        (&["--http-address", "127.0.0.1:50052"], "two ports"),
+        (&["--http-address", "127.0.0.1:50052"], "a different port"),
         (&["--masters", ""], "--masters"),
         (&["--masters", "a"], "--masters"),
         (&["--node-id", "x"], "--node-id"),

@@ -94,7 +94,8 @@ impl Version {
         self.time_counts && self.time_s > 0 && !self.is_settled
     }
 
-    /// The metadata that a listing records besides the [label](Self::label). `None` if it could not reveal a change.
+    /// The time and weak ETag that a listing records. `None` if a later change to the object could leave its metadata
+    /// the same, because it has no ETag and no reliable time, or was modified too recently.
     pub(super) fn listed(&self) -> Option<Listed> {
         ((self.etag.is_some() || self.is_settled) && !self.is_recent()).then(|| Listed {
             time_ms: self.time_s * 1000,

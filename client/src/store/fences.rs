@@ -5,7 +5,6 @@
 //! The main file has all entries, and the recent file, in the same format, has the newer ones. An assignment rewrites
 //! only the recent file, until that reaches a fixed fraction of the main file. So the cost of an assignment hardly
 //! depends on the number of versions.
-//!
 
 use super::{
     durable::{self, ANY_POINTS, Kind},

@@ -198,7 +198,7 @@ pub struct Chooser {
     imports: Shares,
     /// This node's share of the blocks that the gateways import into the zone.
     zone_imports: Shares,
-    /// The hash of the seed's zone, if that is not this node's zone and has active relays.
+    /// The hash of the seed's zone, if this node is in another zone and is connected to target nodes in that one.
     exporting_zone: Option<u64>,
     /// No block is requested from another zone before this time. See [`Self::defer_imports`].
     imports_from_us: u64,

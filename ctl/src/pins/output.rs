@@ -37,7 +37,7 @@ pub(crate) fn step(origins: &[VersionOrigin], model: &ModelRef) -> Option<u64> {
 pub(crate) const BUDGET_SPENT: &str =
     "engines that have died or vanished after a reload use all of --max-reloading";
 
-/// The two remedies for a rollout that has stopped, or has spent its budget.
+/// What to do about a rollout that has stopped, or has spent its budget.
 pub(crate) fn stop_advice(pin: &str, current: &ModelRef, good: Option<&ModelRef>) -> String {
     let remedy = match good {
         Some(good) if good == current => "The pin is on its good version".into(),

@@ -573,16 +573,6 @@ impl Handle {
         self.inner.shared.versions
     }
 
-    /// Builds a snapshot now.
-    pub async fn trigger_snapshot(&self) -> Result<(), ProposeError> {
-        self.inner
-            .raft
-            .trigger()
-            .snapshot()
-            .await
-            .map_err(|_| ProposeError::Stopped)
-    }
-
     /// The reason why this build is too old for the cluster's log, if that is what made [`failed`](Self::failed)
     /// return.
     pub fn too_old(&self) -> Option<Arc<str>> {

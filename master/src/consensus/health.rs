@@ -432,13 +432,7 @@ impl Handle {
             self.inner.leadership.borrow().term,
             self.inner.shared.addresses.borrow().clone(),
         );
-        let leader = self
-            .inner
-            .leadership
-            .borrow()
-            .leader
-            .as_ref()
-            .map(|leader| leader.id);
+        let leader = self.leader_id();
         let is_heard = self.leader_silence().is_some_and(|silence| silence < REPORT_TTL);
         let leader = leader.filter(|id| is_heard && *id != self.identity().node_id);
         let (health, probe) = (self.health(), &probe);
@@ -498,16 +492,14 @@ impl Handle {
         Some(MasterProblem::new(me, Code::ClusterSplit, cause))
     }
 
+    fn leader_id(&self) -> Option<NodeId> {
+        Some(self.inner.leadership.borrow().leader.as_ref()?.id)
+    }
+
     /// How long forwarded writes have been unable to succeed although the leader's RPC port responds: either its HTTP
     /// port is unreachable, or it commits nothing.
     pub(super) fn forwarding_outage(&self) -> Duration {
-        let leader = self
-            .inner
-            .leadership
-            .borrow()
-            .leader
-            .as_ref()
-            .map(|leader| leader.id);
+        let leader = self.leader_id();
         let state = self.health().0.lock();
         let failing = leader.and_then(|id| state.peers.get(&id)?.http_failing);
         let unreachable = failing.map_or(Duration::ZERO, |since| {

@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn master_is_related_if_it_shares_an_inherited_or_member_disk_id() {
+    fn other_master_belongs_to_this_cluster_if_both_know_the_same_disk_id() {
         let dir = tempfile::tempdir().unwrap();
         for disk_id in ["first", "second"] {
             Lineage::inherit(dir.path(), &alone(disk_id)).unwrap();

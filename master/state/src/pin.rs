@@ -368,12 +368,6 @@ impl State {
         self.data.pins.get(pin)?.versions.get(model)
     }
 
-    /// The name and filters by which a pin's version was requested. `None` if it predates cluster version 5.
-    pub fn pinned_as(&self, pin: &str, model: &ModelRef) -> Option<(&RefName, &[String])> {
-        let (name, options) = self.pin_request(pin, model)?;
-        Some((name, options.text()))
-    }
-
     /// The name and options by which a pin's version was requested. `None` if it predates cluster version 5.
     pub fn pin_request(&self, pin: &str, model: &ModelRef) -> Option<(&RefName, &SourceOptions)> {
         let record = self.version_record(pin, model)?;

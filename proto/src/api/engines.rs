@@ -176,8 +176,7 @@ impl EngineReport {
         }
     }
 
-    /// The reported availability. An older `follow` checks no health and reports none, so it is then derived from the
-    /// status.
+    /// The reported availability. If the report has none, it is derived from the status.
     pub fn availability(&self) -> EngineAvailability {
         use {EngineAvailability::*, EngineStatus::*};
         // A ticket implies loaded weights, because only a serving engine asks for a reload slot.

@@ -5,8 +5,8 @@
 use crate::session::NodeSession;
 use anyhow::{Context, Result, bail};
 use mooncake_proto::{
-    COPY_LOST,
     api::WaitReason,
+    failure::Code,
     manifest::Sources,
     pb::session::{
         self as pb, TaskKind, TaskOutcome, master_frame::Body as Down, node_frame::Body as Up, order::Body,
@@ -260,7 +260,7 @@ impl<'a> Node<'a> {
             ) => None,
             Some(request::Body::Check(check)) => {
                 let is_staged = self.staged.iter().any(|copy| copy.model == check.model);
-                (!is_staged).then_some(COPY_LOST)
+                (!is_staged).then_some(Code::CopyLost.name())
             }
             Some(request::Body::Purge(purge)) => {
                 self.staged.retain(|copy| copy.model != purge.model);

@@ -217,7 +217,7 @@ fn file_is_dropped_only_if_it_duplicates_a_kept_one_or_is_training_state() {
 }
 
 #[test]
-fn index_groups_shards_of_any_name_and_tiny_weights_do_not_replace_large_ones() {
+fn auto_weights_prefer_indexed_safetensors_unless_they_are_far_smaller_than_the_other_format() {
     let dir = directory(&["layers-0.safetensors", "pytorch_model.bin"]);
     let index = r#"{"weight_map": {"a": "layers-0.safetensors"}}"#;
     fs::write(dir.path().join("model.safetensors.index.json"), index).unwrap();

@@ -8,17 +8,6 @@ use std::collections::BTreeSet;
 const MAX_PREVIOUS: usize = 9;
 
 impl State {
-    /// The pin as this request would leave it, apart from its generation, or why that would be refused.
-    pub fn changed_pin(
-        &self,
-        name: &str,
-        generation: u64,
-        settings: &PinSettings,
-        content: Option<&PinContent>,
-    ) -> Result<Pin, Reply> {
-        self.updated_pin(name, generation, settings, content, false)
-    }
-
     /// Whether these terms would change nothing. A hold applies only to a pending update.
     pub fn has_terms(&self, name: &str, mut terms: PinTerms) -> bool {
         terms.hold &= self.pin(name).is_some_and(|pin| pin.pending.is_some());
@@ -48,7 +37,7 @@ impl State {
         change.terms.unwrap_or(kept)
     }
 
-    /// [`State::changed_pin`] for an update that may be held.
+    /// The pin as this request would leave it, apart from its generation, or why that would be refused.
     pub fn updated_pin(
         &self,
         name: &str,

@@ -422,7 +422,8 @@ impl PlacementChange {
 #[cfg_attr(test, derive(serde::Serialize))]
 #[allow(clippy::large_enum_variant, reason = "a command holds it in a box")]
 pub(crate) enum NameChange {
-    /// A caller's job or pin. A job's name moves when its model is sealed, and a pin's when the version is current.
+    /// A job or pin that asks for a branch or tag. That name then refers to the requested version: for a job once
+    /// the model is sealed, and for a pin once the version is current.
     Request { change: PlacementChange, naming: Naming },
     /// Pull-through asked the hub about `model_id`. A name that already refers to a commit does not move.
     Resolve {
