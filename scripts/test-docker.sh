@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Follows docs/containers.md on a private Docker engine, whose network has no route out. Needs root and micromamba.
+# Follows docs/install.md on a private Docker engine, whose network has no route out. Needs root and micromamba.
 # Usage: [MOONCAKE_BIN=DIR] scripts/test-docker.sh
 #   MOONCAKE_BIN   a directory with the programs to package [default: the portable release build, which needs x86-64]
 # Debian's packages stand in for the two base images.
@@ -44,7 +44,7 @@ if [ "${1:-}" != --inside ]; then
     exit
 fi
 
-guide=$PWD/docs/containers.md
+guide=$PWD/docs/install.md
 cd "$HOME"
 ip link set lo up
 # The engine writes there whatever its options say.

@@ -19,13 +19,35 @@ from manual import REPO, Example, Reader, examples
 
 # These start their own cluster.
 START = ["README.md", "docs/tutorial.md"]
-GUIDES = ["api", "serving", "rollouts", "training", "signatures", "troubleshooting"]
-LOCAL = START + [f"docs/{name}.md" for name in GUIDES]
+GUIDES = [
+    "api",
+    "migrating",
+    "serving",
+    "rollouts",
+    "training",
+    "signatures",
+    "troubleshooting",
+]
+REFERENCE = [
+    "access",
+    "api",
+    "configuration",
+    "files",
+    "hub-endpoint",
+    "pins",
+    "reloads",
+    "sources",
+    "storage",
+]
+LOCAL = [
+    *START,
+    *(f"docs/{name}.md" for name in GUIDES),
+    *(f"docs/reference/{name}.md" for name in REFERENCE),
+]
 # `./test.sh deploy docker kubernetes` runs these, and the README's installation.
 DEPLOYED = [
     "install",
     "deploy",
-    "containers",
     "kubernetes",
     "private-models",
     "nodes",

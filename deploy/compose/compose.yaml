@@ -1,4 +1,4 @@
-# Three masters behind HAProxy and two nodes on one host, with TLS and tokens. See docs/containers.md.
+# Three masters behind HAProxy and two nodes on one host, with TLS and tokens. See docs/install.md.
 #   docker compose up -d --wait
 #   docker compose run --rm ctl distribute hf://distilbert/distilgpt2 --all --watch
 name: mooncake

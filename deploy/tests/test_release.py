@@ -47,7 +47,7 @@ def test_versions_agree(release: Path) -> None:
     for path in (
         "deploy/compose/compose.yaml",
         "deploy/Dockerfile",
-        "docs/containers.md",
+        "docs/install.md",
     ):
         assert tag in (REPO / path).read_text(), path
 

@@ -156,7 +156,7 @@ client:
   envFrom: []
   extraVolumes: []
   extraVolumeMounts: []
-  # Gives the clients an account of their own, for workload identity. Annotations imply `create`. See docs/platforms.md.
+  # Gives the clients an account of their own, for workload identity. Annotations imply `create`. See docs/kubernetes.md.
   serviceAccount: {create: false, annotations: {}}
   # Default: RELEASE-client if the chart creates the account, otherwise the namespace's default one.
   serviceAccountName: ""

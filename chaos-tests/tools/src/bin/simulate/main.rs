@@ -1,4 +1,4 @@
-//! Runs the real masters under random faults, deterministically and in virtual time. See `docs/internals/simulator.md`.
+//! Runs the real masters under random faults, deterministically and in virtual time. See `docs/internals/testing.md`.
 //!
 //! # Checks
 //! Some bursts of faults stay for 15 s, as does the healed cluster at the end. The first three checks apply to the last 5 s
