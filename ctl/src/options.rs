@@ -29,7 +29,7 @@ pub(crate) struct Globals {
     /// models delete]
     #[arg(long, value_name = "DURATION", value_parser = mooncake_runtime::units::duration, global = true, display_order = 100)]
     pub max_wait: Option<Duration>,
-    /// Short for --output json. Errors become JSON lines on standard error
+    /// Print the result as JSON, and errors as JSON lines on standard error
     #[arg(long, global = true, display_order = 100)]
     pub json: bool,
     #[command(flatten)]
@@ -129,7 +129,7 @@ pub(crate) struct NewJobArgs {
     pub job_id: Option<JobId>,
 }
 
-/// How a folder becomes a model version.
+/// How a directory becomes a model version.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct ModelArgs {
     /// Model id, e.g. org/name [default: the source's name]

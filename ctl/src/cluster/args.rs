@@ -139,7 +139,8 @@ pub(crate) enum SnapshotCommand {
 #[derive(Debug, Args)]
 #[command(after_help = "\
 The backup contains every write acknowledged before the command started. It is verified, then atomically replaces \
-FILE. Its mode is 0600, because unfinished jobs may contain signed URLs. Restore it with `mooncake_master restore`.
+FILE. Its mode is 0600, because unfinished and failed jobs may contain signed URLs. Restore it with \
+`mooncake_master restore`.
   mooncakectl cluster snapshot save /backup/mooncake-$(date +%F).mcb")]
 pub(crate) struct SaveArgs {
     /// Output file

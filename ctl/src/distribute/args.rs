@@ -29,7 +29,7 @@ pub(crate) struct DistributeArgs {
     /// Target nodes, separated by commas, spaces or lines
     #[arg(long, value_name = "NODE,…", value_delimiter = ',', value_parser = parse_node_or_host)]
     pub to: Vec<NodeId>,
-    /// Target every node that is up and not draining
+    /// Target every node that is up, and neither draining nor cordoned
     #[arg(long, conflicts_with_all = ["to", "count"])]
     pub all: bool,
     /// Target the nodes that have all of these labels

@@ -35,8 +35,7 @@ Examples:
   mooncakectl nodes label gpu1 gpu2 pool=h100 rack=r12
   mooncakectl nodes label --selector rack=r12 pool-
 
-Pins follow the change. These labels override the client's --label, and last until the node is removed or returns \
-with a new disk.")]
+Pins follow the change. These labels override the client's --label, and last until the node is removed.")]
 pub(crate) struct LabelArgs {
     #[command(flatten)]
     words: Selection,

@@ -36,7 +36,7 @@ are lost. If several disks survive, choose the one whose last log entry has the 
   sudo -u mooncake mooncake_master recover --force-new-cluster --data-dir /var/lib/mooncake-master
   systemctl start mooncake-master
 
-Afterwards delete the data folders of all other old masters, and add new ones (mooncakectl cluster add).")]
+Afterwards delete the data directories of all other old masters, and add new ones (mooncakectl cluster add).")]
     Recover(RecoverFlags),
     /// Create a data directory from a backup (mooncakectl cluster snapshot save)
     #[command(after_long_help = "\
