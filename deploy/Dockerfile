@@ -1,4 +1,4 @@
-# deploy/package.sh && docker build -f deploy/Dockerfile -t mooncake-distribution:0.7.0 dist
+# deploy/package.sh && docker build -f deploy/Dockerfile -t mooncake-distribution:0.8.0 dist
 # BASE needs a glibc at least as new as the package requires; apt checks this.
 ARG BASE=debian:bookworm-slim
 FROM ${BASE}

@@ -3,7 +3,7 @@
 #   docker compose run --rm ctl distribute hf://distilbert/distilgpt2 --all --watch
 name: mooncake
 
-x-image: &image ${MOONCAKE_IMAGE:-mooncake-distribution:0.7.0}
+x-image: &image ${MOONCAKE_IMAGE:-mooncake-distribution:0.8.0}
 
 x-common: &common
   image: *image
