@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Follows docs/install.md on a private Docker engine, whose network has no route out. Needs root and micromamba.
+# Follows "Run in containers" of docs/install.md on a private Docker engine, whose network has no route out. Needs root and micromamba.
 # Usage: [MOONCAKE_BIN=DIR] scripts/test-docker.sh
 #   MOONCAKE_BIN   a directory with the programs to package [default: the portable release build, which needs x86-64]
 # Debian's packages stand in for the two base images.
@@ -44,7 +44,8 @@ if [ "${1:-}" != --inside ]; then
     exit
 fi
 
-guide=$PWD/docs/install.md
+guide=$(awk '/^## / { inside = $0 == "## Run in containers" } inside' docs/install.md)
+[ "$guide" ] || die 'docs/install.md has no section "Run in containers"'
 cd "$HOME"
 ip link set lo up
 # The engine writes there whatever its options say.
@@ -61,7 +62,7 @@ import haproxy haproxy:lts 99
 
 # follow N: runs the guide's Nth block, without the packaging, and with a local model.
 follow() {
-    eval "$(awk -v wanted="$1" '/^```/ { inside = !inside; count += inside; next } inside && count == wanted' "$guide" |
+    eval "$(awk -v wanted="$1" '/^```/ { inside = !inside; count += inside; next } inside && count == wanted' <<<"$guide" |
         sed -e '/package.sh/d' -e 's|hf://[^ ]* --weights auto|/models/first|')" </dev/null
 }
 ctl() { docker compose run --rm -T ctl "$@" </dev/null; }

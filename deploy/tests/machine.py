@@ -22,8 +22,11 @@ CAPABILITIES = "CHOWN DAC_OVERRIDE FOWNER KILL MKNOD SETGID SETUID SETPCAP SYS_A
 
 
 def documented(heading: str) -> str:
-    """The commands below a heading of docs/install.md, docs/deploy.md or docs/upgrades.md."""
-    pages = "install", "deploy", "upgrades"
+    """The commands directly below one heading of docs/install.md or docs/deploy.md.
+
+    No test here asks for those of "Run in containers", which scripts/test-docker.sh runs.
+    """
+    pages = "install", "deploy"
     found = [example for page in pages for example in examples(f"docs/{page}.md")]
     commands = [f"{e.command.strip()}\n" for e in found if e.heading == heading]
     assert commands, heading

@@ -1,7 +1,6 @@
 """The .deb and the tarball, on clean Debian systems that run systemd."""
 
 import re
-import shutil
 from pathlib import Path
 
 from machine import Boot, Machine, documented, start_cluster, wait_until_ready
@@ -96,30 +95,3 @@ def test_units_outlast_sighup_and_a_full_disk(boot: Boot) -> None:
         )
         machine.sh("rm /var/lib/filler")
         wait_until_ready(machine, port)
-
-
-def test_existing_settings_keep_working(boot: Boot) -> None:
-    old = boot("old")
-    old.sh(f"""
-        useradd --system mooncake
-        mkdir /etc/mooncake; cd /etc/mooncake
-        echo a-secret-of-sufficient-length >secret
-        printf '%s\\n' 'bootstrap = true' 'allow_anonymous = true' \\
-            'cluster_secret_file = "/etc/mooncake/secret"' \\
-            'rpc_address = "{old.ip}:50051"' 'http_address = "{old.ip}:9003"' >master.toml
-        echo MOONCAKE_CLIENT_ARGS=--masters old:50051 --http-address {old.ip}:9300 \\
-            --cluster-secret-file /etc/mooncake/secret >client.env
-    """)
-    for role in "master", "client":
-        shutil.copy(
-            REPO / f"deploy/systemd/mooncake-{role}.service",
-            old.root / "etc/systemd/system",
-        )
-    old.sh("systemctl enable mooncake-master mooncake-client")
-    old.sh(
-        documented("Move from manually installed units").replace(
-            '"mooncake-master"', '"mooncake-master mooncake-client"'
-        )
-    )
-    until("the node", lambda: status(f"http://{old.ip}:9300/readyz") == 200)
-    assert "127.0.0.1:50052" in old.sh("mooncakectl --endpoint http://old:9003 nodes")

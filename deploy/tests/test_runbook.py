@@ -8,30 +8,28 @@ import time
 import pytest
 from balancer import Balancer
 from machine import Boot, Machine, documented, start_cluster
+from manual import examples
 from sandbox import REPO, Sandbox, until
 
 # Commands that the text mentions outside its examples. The test runs all others.
 NOT_RUN = {
     "mooncakectl cluster": "names a group of commands",
     "mooncakectl apply": "needs the reader's pin file",
-    "mooncakectl pin update": "needs the reader's pin and source",
-    "systemctl start": "needs a unit",
 }
 
 
 class Runbook:
     def __init__(self, endpoint: str) -> None:
-        pages = [REPO / "docs/operations.md", REPO / "docs/recovery.md"]
-        text = "".join(page.read_text() for page in pages)
         self.examples: dict[str, list[str]] = {}
         self.mentioned: set[str] = set()
-        fence = re.compile(r"^ *```\w*\n(.*?)^ *```", re.DOTALL | re.MULTILINE)
-        for section in text.split("\n## "):
-            self.examples[section.splitlines()[0]] = fence.findall(section)
-            for code in re.findall(r"`([^`]+)`", fence.sub("", section)):
+        for page in "docs/operations.md", "docs/recovery.md":
+            for example in examples(page):
+                self.examples.setdefault(example.heading, []).append(example.command)
+            prose = re.sub(r"(?ms)^```.*?^```$", "", (REPO / page).read_text())
+            for code in re.findall(r"`([^`]+)`", prose):
                 if re.match(r"(mooncakectl|mooncake_\w+|systemctl|curl|sudo)\s", code):
                     self.mentioned.add(" ".join(code.split()))
-        (environment,) = self.examples.pop("# Maintenance")
+        (environment,) = self.examples.pop("Maintenance")
         self.environment = re.sub(r"(?<=ENDPOINTS=)\S+", endpoint, environment)
         self.not_run = {script for group in self.examples.values() for script in group}
 
