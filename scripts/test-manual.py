@@ -18,7 +18,7 @@ import reference
 from manual import REPO, Example, Reader, examples
 
 # These start their own cluster.
-START = ["README.md", "docs/tutorial.md"]
+START = ["README.md", "docs/tutorial.md", "docs/failover.md"]
 GUIDES = [
     "api",
     "migrating",
@@ -44,7 +44,7 @@ LOCAL = [
     *(f"docs/{name}.md" for name in GUIDES),
     *(f"docs/reference/{name}.md" for name in REFERENCE),
 ]
-# `./test.sh deploy docker kubernetes` runs these, and the README's installation.
+# `./test.sh deploy docker kubernetes` runs these, and the examples that `is_local` leaves out.
 DEPLOYED = [
     "install",
     "deploy",
@@ -98,6 +98,13 @@ def check_that_every_guide_is_run() -> None:
         assert is_run or not list(examples(name)), f"no test runs {name}"
 
 
+def is_local(example: Example) -> bool:
+    """Whether an example of a local page runs without a deployed cluster or root."""
+    if example.page == "docs/failover.md":
+        return example.heading == "Watch a failover"
+    return example.heading != "Install"
+
+
 def run_page(page: str) -> None:
     with tempfile.TemporaryDirectory() as directory:
         os.chdir(directory)
@@ -111,9 +118,8 @@ def run_page(page: str) -> None:
                 reader.run(
                     Example(page, "", "", dev, "Endpoint: http://127.0.0.1:9003")
                 )
-            for example in examples(page):
-                if example.heading != "Install":
-                    reader.run(example)
+            for example in filter(is_local, examples(page)):
+                reader.run(example)
         finally:
             reader.close()
 
