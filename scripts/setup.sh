@@ -44,7 +44,7 @@ if [ ${#packages[@]} -gt 0 ]; then
     trap 'rm -f "$log"' EXIT
     # RUNLEVEL=1: a package that is a service (haproxy, nginx) is installed and not started.
     if ! { "${sudo[@]}" apt-get update && "${sudo[@]}" env DEBIAN_FRONTEND=noninteractive RUNLEVEL=1 \
-        apt-get install -y --no-install-recommends "${packages[@]}"; } >"$log" 2>&1; then
+        apt-get -o DPkg::Lock::Timeout=600 install -y --no-install-recommends "${packages[@]}"; } >"$log" 2>&1; then
         tail -n 20 "$log" >&2
         echo "setup: apt-get could not install: ${packages[*]}" >&2
         exit 1
