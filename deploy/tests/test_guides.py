@@ -97,6 +97,9 @@ def test_guides(boot: Boot, sandbox: Sandbox, release: Path, hub: str) -> None:
             reader.run(example)
     for page in "private-models", "teams", "monitoring", "rdma", "failover", "nodes":
         for example in examples(f"docs/{page}.md"):
+            # This demo starts its own cluster, so scripts/test-manual.py runs it.
+            if example.heading == "Watch a failover":
+                continue
             reader.run(example)
             if "enable --now" in example.command:
                 nodes.append(n3)
