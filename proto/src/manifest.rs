@@ -131,12 +131,12 @@ impl Manifest {
         codec::decode(MANIFEST_VERSION, bytes)
     }
 
-    /// The path of the first file in [`Manifest::encode`]'s bytes. The rest is not decoded.
-    pub fn first_path(encoded: &[u8]) -> Option<&str> {
+    /// The number of files in [`Manifest::encode`]'s bytes, and the first one's path. The rest is not decoded.
+    pub fn first_file(encoded: &[u8]) -> Option<(usize, &str)> {
         type Start<'a> = ([&'a str; 4], &'a str, u64, usize, &'a str);
         let fields = encoded.strip_prefix(&[MANIFEST_VERSION])?;
-        let ((.., path), _) = postcard::take_from_bytes::<Start<'_>>(fields).ok()?;
-        Some(path)
+        let ((.., files, path), _) = postcard::take_from_bytes::<Start<'_>>(fields).ok()?;
+        Some((files, path))
     }
 
     /// The identity of this content: SHA-256 of the canonical encoding.

@@ -171,9 +171,13 @@ fn model_view(model_ref: ModelRef) -> ModelView {
             last_error: None,
             in_use: None,
             last_used_at: None,
+            stopped: false,
+            node_down: false,
+            needed: false,
         }],
         created_at: None,
         source: None,
+        source_file: None,
     }
 }
 

@@ -153,12 +153,8 @@ fn retry_request(state: &Replicated, access: &Access, old: &JobId) -> Result<(Re
     };
     if !matches!(job.status, JobStatus::Failed | JobStatus::Canceled) {
         return refuse("only failed and canceled jobs can be retried");
-    } else if !state.is_sealed(&job.model) && state.is_pushed(&job.model) {
-        return refuse("its files have to be uploaded. Run `mooncakectl push` again");
-    } else if state.model_version(&job.model).map(|known| known.generation) != Some(job.generation) {
-        return refuse("its model was deleted, replaced or has expired. Create a new job");
-    } else if state.blob(&job.sources).is_none() {
-        return refuse("its source URLs are no longer stored. Create a new job");
+    } else if let Some(why) = state.retry_obstacle(job) {
+        return refuse(why);
     }
     let deadline_ms = job.deadline_ms.map(|at| at.saturating_sub(job.created_ms()));
     let mut request = Request {

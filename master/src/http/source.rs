@@ -5,7 +5,7 @@ use crate::{
     retention::{Retention, Standing},
 };
 use mooncake_proto::{
-    api::{JobOrigin, ModelView, without_secrets},
+    api::{JobOrigin, JobStatus, ModelView, without_secrets},
     digest::Digest,
     ids::{JobId, ModelRef, NodeId},
     manifest::{Manifest, Sources},
@@ -14,11 +14,18 @@ use mooncake_proto::{
 };
 use mooncake_state::State;
 
-/// [`State::job_origin`], with the source that the caller may see.
+/// [`State::job_origin`], with what depends on the caller.
 pub(super) fn job_origin(state: &State, access: &Access, id: &JobId) -> JobOrigin {
     let job = state.job(id);
+    let shown = job.and_then(|job| shown(state, access, &job.manifest, &job.sources));
+    let (source, source_file) = shown.unwrap_or_default();
+    let cannot_retry = job.is_some_and(|job| {
+        matches!(job.status, JobStatus::Failed | JobStatus::Canceled) && state.retry_obstacle(job).is_some()
+    });
     JobOrigin {
-        source: job.and_then(|job| shown(state, access, &job.manifest, &job.sources)),
+        source,
+        source_file,
+        read_only: cannot_retry || access.check_job(state, id).is_err(),
         ..state.job_origin(id)
     }
 }
@@ -32,8 +39,11 @@ pub(super) fn model_view(
     shows: impl Fn(&NodeId) -> bool,
 ) -> Option<ModelView> {
     let (manifest, sources) = (state.model_version(model)?.manifest, state.origin_sources(model));
+    let shown = sources.and_then(|sources| shown(state, access, &manifest, &sources));
+    let (source, source_file) = shown.unwrap_or_default();
     let mut view = ModelView {
-        source: sources.and_then(|sources| shown(state, access, &manifest, &sources)),
+        source,
+        source_file,
         usage: standing.view(),
         ..state.model_view(model, shows)?
     };
@@ -44,25 +54,33 @@ pub(super) fn model_view(
     Some(view)
 }
 
-/// The source to show, unless it is outside the caller's scope. Decodes only the start of the two blobs, because a list
-/// shows many sources.
-fn shown(state: &State, access: &Access, manifest: &Digest, sources: &Digest) -> Option<String> {
+/// The `source` and `source_file` to show, unless they are outside the caller's scope. Decodes only the start of the two
+/// blobs, because a list shows many sources.
+fn shown(
+    state: &State,
+    access: &Access,
+    manifest: &Digest,
+    sources: &Digest,
+) -> Option<(Option<String>, Option<String>)> {
     let source = Sources::first(state.blob(sources)?)?;
-    let path = state.blob(manifest).and_then(|bytes| Manifest::first_path(bytes));
+    let (files, path) = state
+        .blob(manifest)
+        .and_then(|bytes| Manifest::first_file(bytes))
+        .unwrap_or_default();
     let is_visible = access.scope().is_none_or(|scope| scope.has_source(source));
-    is_visible.then(|| location(source, path.unwrap_or_default()))
+    let (directory, rest) = is_visible.then(|| location(source, path))?;
+    Some((Some(directory), (files == 1 && !rest.is_empty()).then_some(rest)))
 }
 
-/// A file's source without secrets. If it ends in the file's `path`, only the directory before that.
-fn location(source: &str, path: &str) -> String {
+/// A file's source without secrets, split before the file's `path` if it ends in that.
+fn location(source: &str, path: &str) -> (String, String) {
     let mut source = without_secrets(source);
     let slash = source.rmatch_indices('/').nth(path.matches('/').count());
     let start = slash.map_or(source.len(), |(at, _)| at + 1);
     let end = &source[start..];
-    if end == path || decode(end).is_ok_and(|end| end == path) {
-        source.truncate(start);
-    }
-    source
+    let is_path = end == path || decode(end).is_ok_and(|end| end == path);
+    let rest = source.split_off(if is_path { start } else { source.len() });
+    (source, rest)
 }
 
 #[cfg(test)]
@@ -79,7 +97,9 @@ mod tests {
             ("/models/ma", "a", "/models/ma"),
             ("push://", "a", "push://"),
         ] {
-            assert_eq!(location(source, path), expected);
+            let (directory, rest) = location(source, path);
+            assert_eq!(directory, expected);
+            assert_eq!(directory + &rest, without_secrets(source));
         }
     }
 }

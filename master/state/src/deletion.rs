@@ -1,6 +1,6 @@
 //! Which copies of a model may be deleted, and the deletions that nodes have yet to confirm.
 
-use crate::{ModelVersion, Reply, State};
+use crate::{ModelVersion, Placement, Reply, State};
 use mooncake_proto::{
     api::PlacementState,
     ids::{ModelRef, NodeId},
@@ -48,6 +48,13 @@ pub struct Deletion {
     pub nodes: Vec<NodeId>,
     /// Whether no placement remains, so that the model is forgotten.
     pub frees_name: bool,
+}
+
+impl Placement {
+    /// A failed copy is of no use to a pin, and may block the correct copy on that node.
+    pub(crate) fn is_useless(&self) -> bool {
+        self.state == PlacementState::Failed && !self.whole
+    }
 }
 
 impl State {
@@ -137,13 +144,7 @@ impl State {
             None => !self.holders(version).all(deleted),
         };
         let mut frees_name = version.placements.keys().all(deleted);
-        // A failed copy is of no use to a pin, and may block the correct copy on that node.
-        let failed = |node| {
-            version
-                .placements
-                .get(node)
-                .is_some_and(|p| p.state == PlacementState::Failed && !p.whole)
-        };
+        let failed = |node| version.placements.get(node).is_some_and(Placement::is_useless);
         let only_failed = self.has_placement() && !all && nodes.iter().all(failed);
         frees_name &= !only_failed || self.pins_of(model).next().is_none();
         let pin = self.pins_of(model).find(|(name, pin)| {

@@ -9,7 +9,7 @@ use mooncake_proto::{
     names::{hub_commit, label, typed_name},
     time::rfc3339,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// What nodes have reported to the leader, beyond the state. It is advisory. Followers use `()`, which reports nothing.
 pub trait Live {
@@ -160,6 +160,19 @@ impl State {
         ))
     }
 
+    /// Why a job that has failed or was canceled cannot be retried, if it cannot.
+    pub fn retry_obstacle(&self, job: &Job) -> Option<&'static str> {
+        if !self.is_sealed(&job.model) && self.is_pushed(&job.model) {
+            Some("its files have to be uploaded. Run `mooncakectl push` again")
+        } else if self.model_version(&job.model).map(|known| known.generation) != Some(job.generation) {
+            Some("its model was deleted, replaced or has expired. Create a new job")
+        } else if self.blob(&job.sources).is_none() {
+            Some("its source URLs are no longer stored. Create a new job")
+        } else {
+            None
+        }
+    }
+
     /// A job's entry in the job list.
     pub fn job_summary(&self, id: &JobId, live: &dyn Live) -> Option<JobEntry> {
         let job = self.job(id)?;
@@ -258,6 +271,7 @@ impl State {
     /// It has the placements on the nodes that `shows` accepts.
     pub fn model_view(&self, model: &ModelRef, shows: impl Fn(&NodeId) -> bool) -> Option<ModelView> {
         let version = self.model_version(model)?;
+        let in_jobs = BTreeSet::from_iter(self.live_jobs_of(model).flat_map(|(_, job)| job.nodes()));
         Some(ModelView {
             model_ref: model.clone(),
             label: self.label(model),
@@ -274,16 +288,27 @@ impl State {
                 .placements
                 .iter()
                 .filter(|(node, _)| shows(node))
-                .map(|(node, p)| self.copy_view(node, p))
+                .map(|(node, p)| self.copy_view(model, node, p, in_jobs.contains(node)))
                 .collect(),
             created_at: self.data.models[model].created_ms.map(rfc3339),
             source: None,
+            source_file: None,
             usage: VersionUsage::default(),
         })
     }
 
     /// A copy on a node that is down is shown as failed, as it is in a job.
-    fn copy_view(&self, id: &NodeId, placement: &Placement) -> ModelPlacementView {
+    fn copy_view(
+        &self,
+        model: &ModelRef,
+        id: &NodeId,
+        placement: &Placement,
+        is_in_job: bool,
+    ) -> ModelPlacementView {
+        let is_pinned = || {
+            self.pins_of(model)
+                .any(|(name, pin)| self.keeps_on(name, pin, id))
+        };
         let mut view = ModelPlacementView {
             node_id: id.clone(),
             state: placement.state,
@@ -291,10 +316,17 @@ impl State {
             last_error: placement.last_error.clone(),
             in_use: None,
             last_used_at: None,
+            stopped: !is_in_job
+                && matches!(
+                    placement.state,
+                    PlacementState::Planned | PlacementState::Acquiring
+                ),
+            node_down: false,
+            needed: is_in_job || (!placement.is_useless() && is_pinned()),
         };
         let down = self.node(id).filter(|node| node.status == NodeStatus::Down);
         if let Some(node) = down.filter(|_| placement.state == PlacementState::Staged) {
-            (view.state, view.local_path) = (PlacementState::Failed, None);
+            (view.state, view.local_path, view.node_down) = (PlacementState::Failed, None, true);
             view.last_error = Some(format!(
                 "the node has been down since {}. Its copy counts again if it returns",
                 rfc3339(node.since_ms)

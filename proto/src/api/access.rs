@@ -131,7 +131,7 @@ pub enum JobKind {
     Other,
 }
 
-/// Why a job exists, who asked for it, and from which source.
+/// Why a job exists, who asked for it and from which source, and whether the caller can change it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct JobOrigin {
@@ -149,6 +149,12 @@ pub struct JobOrigin {
     /// or if it is outside the token's scope.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source: Option<String>,
+    /// If it has only one file, and `source` is that file's directory: the rest of its location.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source_file: Option<String>,
+    /// The caller can neither cancel nor retry it, because it is another team's or its files are gone.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub read_only: bool,
 }
 
 /// How a version of a pin was given.

@@ -388,6 +388,9 @@ pub struct ModelView {
     /// Where its files were read, without a query or credentials. Absent if that is unknown, or outside the token's scope.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<String>,
+    /// If it has only one file, and `source` is that file's directory: the rest of its location.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source_file: Option<String>,
     /// How it is used, and what keeps it.
     #[serde(default)]
     pub usage: VersionUsage,
@@ -421,6 +424,15 @@ pub struct ModelPlacementView {
     /// RFC 3339: its latest use. Absent if that is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_used_at: Option<String>,
+    /// The copy is unfinished, and no job is working on it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stopped: bool,
+    /// The copy was staged, and is `failed` only because its node is down.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub node_down: bool,
+    /// A pin or an unfinished job needs the copy on this node, so it cannot be deleted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needed: bool,
 }
 
 /// `GET /api/v1/objects?key=`.
