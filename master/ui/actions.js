@@ -3,8 +3,10 @@
 import { JOBS, asApiError, get, newJobId, post } from "./api.js";
 import { h } from "./dom.js";
 import { contentFields, parseContent, parseTargets, sourceField, targetsField } from "./fields.js";
-import { openForm, previewRow } from "./forms.js";
-import { state } from "./state.js";
+import { openForm } from "./forms.js";
+import { warningTexts } from "./messages.js";
+import { previewRow } from "./preview.js";
+import { otherHolders, state } from "./state.js";
 import { bytes, count, fullName, link } from "./widgets.js";
 
 const LOSS = "Without a copy, the model can only be downloaded from its source again, if that still has it.";
@@ -25,7 +27,7 @@ export function distribute() {
     const job = await post(JOBS, { ...jobRequest(values), dry_run: true });
     const size = `${count(Object.keys(job.files).length, "file")}, ${bytes(job.total_size_bytes)}`;
     const summary = `${fullName(job.model_ref)}: ${size} to ${count(job.target_nodes.length, "node")}`;
-    return { summary, warnings: job.warnings, fit: job.fit };
+    return { summary, warnings: warningTexts(job.warnings), fit: job.fit };
   });
   const content = [sourceField(true), targetsField(), ...contentFields(), preview];
   const form = openForm({ title: "Distribute a model", button: "Start job", content }, (values) =>
@@ -85,71 +87,60 @@ async function deleteCopies(body) {
 }
 
 /**
- * A notice that appears once the masters have said what would keep a prune from making this deletion.
- * @param {{model: ModelRef, all?: boolean, nodes?: string[]}} body
+ * Fails if the masters would refuse this deletion, and otherwise says what would keep a prune from making it.
+ * @param {{model: ModelRef, generation: number, all?: boolean, nodes?: string[]}} body
  */
-function holdsNotice(body) {
-  const notice = h("div", { "aria-live": "polite" });
-  post("models/delete", { ...body, dry_run: true }).then(
-    (/** @type {{kept_by?: Hold[]}} */ { kept_by = [] }) => {
-      const holds = kept_by.map(({ detail }) => detail).join(", ");
-      if (holds) notice.append(h("p.notice.warn", {}, `A prune would keep it: ${holds}.`));
-    },
-    // The deletion itself reports a refusal.
-    () => {},
-  );
-  return notice;
+async function checkDeletion(body) {
+  /** @type {{kept_by?: Hold[]}} */
+  const { kept_by = [] } = await post("models/delete", { ...body, dry_run: true });
+  const holds = kept_by.map(({ detail }) => detail).join(", ");
+  return [holds && h("p.notice.warn", {}, `A prune would keep it: ${holds}.`)];
 }
 
-/** @param {ModelBase} model */
-export function deleteModel({ model_ref, generation, total_size_bytes }) {
+/** @param {GridRow} model */
+export function deleteModel({ model_ref, generation, total_size_bytes, states }) {
+  const body = { model: model_ref, generation, all: true };
   const content = [
     h("p", {}, `Removes ${fullName(model_ref)}, ${bytes(total_size_bytes)}, from `, h("strong", {}, "every node"), "."),
-    h("p.notice.warn", {}, `No copy will be left. ${LOSS}`),
-    holdsNotice({ model: model_ref, all: true }),
   ];
-  openForm({ title: "Delete this model?", button: "Delete", destructive: true, content }, () =>
-    deleteCopies({ model: model_ref, generation, all: true }).then(() => {}),
-  );
-}
-
-/**
- * The complete copies on other nodes in service.
- * @param {Model | undefined} model
- * @param {string} node
- */
-function otherCopies(model, node) {
-  const holders = new Set(model?.placements.filter((copy) => copy.state === "staged").map((copy) => copy.node_id));
-  const nodes = state.data?.nodes ?? [];
-  return nodes.filter((it) => it.node_id !== node && holders.has(it.node_id) && it.status === "up" && !it.draining)
-    .length;
+  const loss = /[su]/.test(states)
+    ? h("p.notice.warn", {}, `No copy will be left. ${LOSS}`)
+    : h("p", {}, "No node has a complete copy.");
+  const check = async () => [loss, ...(await checkDeletion(body))];
+  openForm({ title: "Delete this model?", button: "Delete", destructive: true, content, check }, async () => {
+    await deleteCopies(body);
+  });
 }
 
 /**
  * @param {Model} model
- * @param {string} node
+ * @param {Copy} copy
  */
-export function deleteCopy(model, node) {
+export function deleteCopy(model, { node_id: node, state: phase, node_down }) {
   const { model_ref, generation, total_size_bytes } = model;
-  const consequence = h("p.notice.warn", { "aria-live": "polite" });
-  let others = otherCopies(model, node);
-  const describe = () =>
-    (consequence.textContent = others
-      ? `It stays on ${count(others, "other node")}.`
-      : `This is the last copy on a node in service. ${LOSS}`);
-  describe();
+  const body = { model: model_ref, generation, nodes: [node] };
+  const consequence = h("p.notice.warn");
+  /**
+   * What the deletion means for the model.
+   * @param {Model | undefined} now
+   */
+  const assess = (now) => {
+    const copy = now?.placements.find(({ node_id }) => node_id === node) ?? { state: phase, node_down };
+    const others = otherHolders(now, node).length;
+    const isLast = others === 0 && (copy.state === "staged" || Boolean(copy.node_down));
+    if (isLast) consequence.textContent = `This is the last copy: no other node in service has one. ${LOSS}`;
+    else if (others > 0) consequence.textContent = `It stays on ${count(others, "other node")}.`;
+    else consequence.textContent = "This copy is incomplete or damaged, and no node in service has a complete one.";
+    return isLast;
+  };
+  let isLast = assess(model);
   const what = `Removes ${fullName(model_ref)}, ${bytes(total_size_bytes)}, from `;
-  const content = [
-    h("p", {}, what, h("strong", {}, node), "."),
-    consequence,
-    holdsNotice({ model: model_ref, nodes: [node] }),
-  ];
-  openForm({ title: "Delete this copy?", button: "Delete", destructive: true, content }, async () => {
-    const promised = others;
-    others = otherCopies((await get("models", model_ref)).models[0], node);
-    describe();
-    if (promised && !others) throw new Error("The other copies have gone meanwhile. Nothing was deleted.");
-    const body = { model: model_ref, generation, nodes: [node] };
+  const content = [h("p", {}, what, h("strong", {}, node), ".")];
+  const check = async () => [consequence, ...(await checkDeletion(body))];
+  openForm({ title: "Delete this copy?", button: "Delete", destructive: true, content, check }, async () => {
+    const [wasLast, [now]] = [isLast, (await get("models", model_ref)).models];
+    if (now) isLast = assess(now);
+    if (isLast && !wasLast) throw new Error("This has become the last copy meanwhile. Nothing was deleted.");
     const deleted = await deleteCopies(body);
     return state.selected?.model && (deleted?.name_freed ?? true) ? { show: null } : undefined;
   });

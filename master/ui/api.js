@@ -22,7 +22,7 @@ export class ApiError extends Error {
    * @param {Problem} problem
    */
   constructor(status, { code, detail, errors = [] }) {
-    super(errors.map((error) => error.detail).join("\n") || detail || `HTTP ${status}`);
+    super(errors.map((error) => error.detail).join("\n") || detail || `The server responded with status ${status}`);
     this.status = status;
     this.code = code;
     this.errors = errors;
@@ -101,19 +101,21 @@ export const get = (path, query) => request("GET", `${path}?${new URLSearchParam
 /** @type {(path: string, body: object) => Promise<any>} */
 export const post = (path, body) => write("POST", path, body);
 
-/** @param {string} path */
-export const remove = (path) => write("DELETE", path);
+/** @type {(path: string, precondition: () => Promise<unknown>) => Promise<any>} */
+export const remove = (path, precondition) => write("DELETE", path, undefined, precondition);
 
 /**
  * Retries through a leader change, so the request must be idempotent.
  * @param {string} method
  * @param {string} path
  * @param {object} [body]
+ * @param {() => Promise<unknown>} [precondition] Runs before each attempt, and prevents it by throwing.
  */
-async function write(method, path, body) {
+async function write(method, path, body, precondition) {
   const deadline = Date.now() + LISTING_TIMEOUT_MS;
   for (let attempt = 0; ;) {
     try {
+      await precondition?.();
       return await request(method, path, body);
     } catch (error) {
       if (asApiError(error).stillListing && Date.now() < deadline) continue;

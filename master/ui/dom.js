@@ -21,10 +21,10 @@ export function h(selector, { onclick, fill, ...attributes } = {}, ...children) 
 }
 
 /**
- * A message from the masters, whose commands are between backticks.
- * @param {string} text
+ * Scrolls a new result or error into view.
+ * @param {Element | null | undefined} element
  */
-export const prose = (text) => text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? h("code", {}, part) : part));
+export const reveal = (element) => element?.scrollIntoView({ block: "nearest" });
 
 /** @param {string} id */
 export const byId = (id) => /** @type {HTMLElement} */ (document.getElementById(id));

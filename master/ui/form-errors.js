@@ -1,4 +1,4 @@
-// Puts the API's errors in a form's words, and decides which field each one is about.
+// Decides which field of a form each of the API's errors is about.
 
 /** @import {ApiError} from "./api.js" */
 
@@ -32,27 +32,8 @@ function listingField(message, { include, exclude }) {
   return message.includes('cannot apply "--weights ') ? "weights" : "source";
 }
 
-/**
- * What the forms call the API's fields and routes, and the options of mooncakectl.
- * @type {[RegExp, string][]}
- */
-const WORDS = [
-  [/`?(--model-id|\bmodel\.model_id)\b`?/g, "Model name"],
-  [/`?(--revision|\bmodel\.revision)\b`?/g, "Revision"],
-  [/`?--include\b`?/g, "Include"],
-  [/`?--exclude\b`?/g, "Exclude"],
-  [/`?--weights\b`?/g, "Weights"],
-  [/`?--keep\b(?!-)`?/g, "Versions to keep"],
-  [/\bGET \/api\/v1\/nodes lists them/g, "The Nodes table lists them"],
-  [/\bGET \/api\/v1\/models lists/g, "the Models table lists"],
-  [/^give either target_nodes.*/g, "Number of nodes applies to labels or to all nodes. Clear it, or the node ids"],
-  [/\bset allow_incomplete \(.*?\)/g, "use `mooncakectl` with `--allow-incomplete`"],
-  [/\bthe selector \{\}/g, "Targets"],
-  [/\bthe selector \{.*?"\}/g, "these labels"],
-];
-
-/** @param {string} text A message from the API. */
-export const inFormWords = (text) => WORDS.reduce((result, [pattern, words]) => result.replace(pattern, words), text);
+/** Stands for the message of the masters' JSON parser. */
+const UNREADABLE = "The masters cannot read this value. Check it, or reload the page if they have been upgraded";
 
 /**
  * The messages of an error. `field` is empty for those about the whole request.
@@ -61,10 +42,11 @@ export const inFormWords = (text) => WORDS.reduce((result, [pattern, words]) => 
  * @returns {{field: string, text: string}[]}
  */
 export function explain({ code, message, errors }, values) {
-  if (code === "source_unavailable") return [{ field: listingField(message, values), text: inFormWords(message) }];
-  if (errors.length === 0) return [{ field: FIELDS_BY_CODE[code ?? ""] ?? "", text: inFormWords(message) }];
+  if (code === "source_unavailable") return [{ field: listingField(message, values), text: message }];
+  if (errors.length === 0)
+    return [{ field: FIELDS_BY_CODE[code ?? ""] ?? "", text: code === "invalid_json" ? UNREADABLE : message }];
   return errors.map(({ pointer, detail }) => ({
     field: FIELDS.find(([, pattern]) => pattern.test(pointer))?.[0] ?? "",
-    text: inFormWords(detail),
+    text: code === "invalid_json" ? UNREADABLE : detail,
   }));
 }

@@ -1,13 +1,23 @@
-// Modal forms: their fields, previews and errors, and requests that outlast them.
+// Modal forms: their fields and errors, and requests that outlast them.
 
 import { asApiError } from "./api.js";
-import { h, prose, update } from "./dom.js";
-import { explain, inFormWords } from "./form-errors.js";
+import { h, reveal } from "./dom.js";
+import { explain } from "./form-errors.js";
+import { prose } from "./messages.js";
 import { refresh, report, select } from "./state.js";
-import { bytes, count } from "./widgets.js";
 
 /** @typedef {Record<string, string>} Values */
-/** @typedef {{show: import("./links.js").Subject | null, notes?: string[]}} Outcome The details to show afterwards. */
+/** @typedef {{show: import("./links.js").Subject | null, note?: Note}} Outcome The details to show afterwards. */
+
+/**
+ * @typedef {object} FormView
+ * @property {string} title
+ * @property {string} button
+ * @property {boolean} [destructive]
+ * @property {import("./dom.js").Child[]} content
+ * @property {() => Promise<import("./dom.js").Child[]>} [check] Asks the masters for the rest of the content. The button
+ *   waits for it, and is replaced by the error if it fails.
+ */
 
 /** An error that the page itself has found in one field. */
 export class FieldError extends Error {
@@ -24,17 +34,21 @@ export class FieldError extends Error {
 /**
  * Shows a modal form, which stays open with the error if `submit` fails. If it is closed meanwhile, the request goes on,
  * and the page reports on it without opening anything.
- * @param {{title: string, button: string, destructive?: boolean, content: import("./dom.js").Child[]}} view
+ * @param {FormView} view
  * @param {(values: Values) => Promise<Outcome | void>} submit
  */
-export function openForm({ title, button, destructive, content }, submit) {
-  const confirm = h(destructive ? "button.danger" : "button.primary", {}, button);
+export function openForm({ title, button, destructive, content, check }, submit) {
+  const confirm = h(destructive ? "button.danger" : "button.primary", { disabled: Boolean(check) }, button);
   // Close comes first, so that it has the focus in a confirmation.
   const buttons = h("footer", {}, h("button", { type: "button", onclick: () => dialog.close() }, "Close"), confirm);
   const general = h("p.notice", { role: "alert", "data-error": "" });
   const form = h("form", {}, h("h2", {}, title), ...content, general, buttons);
   const dialog = /** @type {HTMLDialogElement} */ (h("dialog", { "aria-label": title }, form));
   const open = () => document.body.appendChild(dialog).showModal();
+  const reopen = () => {
+    open();
+    revealError(form);
+  };
   const name = title.replace(/\?$/, "");
   form.onsubmit = async (event) => {
     event.preventDefault();
@@ -44,15 +58,15 @@ export function openForm({ title, button, destructive, content }, submit) {
     clearErrors(form);
     try {
       const outcome = await submit(formValues(form));
-      if (dialog.open && outcome) select(outcome.show, outcome.notes);
+      if (dialog.open && outcome) select(outcome.show, outcome.note);
       else refresh();
-      // A verdict may be out of date by the time that it is asked for.
-      const show = outcome?.show ? () => select(outcome.show, outcome.show?.node ? [] : outcome.notes) : undefined;
-      if (!dialog.open) report(form, { text: `${name}: done.`, tone: "good", show });
+      const show = outcome?.show ? () => select(outcome.show, outcome.note) : undefined;
+      const [text, tone] = outcome?.note ? ["done, with a note to read", "warn"] : ["done", "good"];
+      if (!dialog.open) report(form, { text: `${name}: ${text}.`, tone, show });
       dialog.close();
     } catch (error) {
       showError(form, error);
-      if (!dialog.open) report(form, { text: `${name}: failed.`, tone: "bad", show: open });
+      if (!dialog.open) report(form, { text: `${name}: failed.`, tone: "bad", show: reopen });
     }
     form.ariaBusy = null;
     confirm.textContent = button;
@@ -63,15 +77,25 @@ export function openForm({ title, button, destructive, content }, submit) {
     if (form.ariaBusy) report(form, { text: `${name}: the request goes on while this tab is open.`, tone: "busy" });
   };
   open();
+  check?.().then(
+    (found) => {
+      general.before(h("div.stack", { "aria-live": "polite" }, ...found));
+      confirm.removeAttribute("disabled");
+    },
+    (error) => {
+      confirm.remove();
+      showError(form, error);
+    },
+  );
   return form;
 }
 
 /** @param {HTMLElement} form */
-const formValues = (form) =>
+export const formValues = (form) =>
   Object.fromEntries([...form.querySelectorAll("input")].map(({ name, value }) => [name, value.trim()]));
 
 /** @param {HTMLElement} form */
-function clearErrors(form) {
+export function clearErrors(form) {
   for (const element of form.querySelectorAll("[data-error]")) element.replaceChildren();
   for (const input of form.querySelectorAll("input")) input.ariaInvalid = null;
 }
@@ -81,7 +105,7 @@ function clearErrors(form) {
  * @param {HTMLElement} form
  * @param {unknown} error
  */
-function showError(form, error) {
+export function showError(form, error) {
   const messages =
     error instanceof FieldError
       ? [{ field: error.field, text: error.message }]
@@ -93,7 +117,13 @@ function showError(form, error) {
     place?.append(...prose(text));
     if (input) input.ariaInvalid = "true";
   }
+  revealError(form);
+}
+
+/** @param {HTMLElement} form */
+function revealError(form) {
   /** @type {HTMLElement | null} */ (form.querySelector("[aria-invalid]"))?.focus();
+  reveal(form.querySelector("[data-error]:not(:empty)"));
 }
 
 /**
@@ -112,52 +142,4 @@ export const field = (label, name, placeholder, attributes = {}) =>
 /** Closes forms that were opened for something that the page no longer shows. */
 export function closeForms() {
   for (const dialog of document.querySelectorAll("dialog")) if (dialog.id !== "details") dialog.close();
-}
-
-/** @param {Warning[]} warnings */
-export const warningTexts = (warnings) => warnings.map(({ detail }) => `Warning: ${inFormWords(detail)}`);
-
-/**
- * A Preview button and its result, which is discarded when the form changes.
- * @param {(values: Values) => Promise<{summary: string, warnings: Warning[], fit?: Fit}>} dryRun
- */
-export function previewRow(dryRun) {
-  const result = h("output.muted");
-  const onclick = async () => {
-    const form = /** @type {HTMLElement} */ (result.closest("form"));
-    let isCurrent = true;
-    const discard = () => {
-      isCurrent = false;
-      update(result);
-    };
-    for (const event of ["input", "submit"]) form.addEventListener(event, discard, { once: true });
-    clearErrors(form);
-    update(result, "Checking…");
-    try {
-      const { summary, warnings, fit } = await dryRun(formValues(form));
-      if (isCurrent)
-        update(result, ...prose([summary, ...fitTexts(fit), ...warningTexts(warnings.slice(0, 3))].join(". ")));
-    } catch (error) {
-      if (!isCurrent) return;
-      update(result);
-      showError(form, error);
-    }
-  };
-  return h("div.row", {}, h("button", { type: "button", onclick }, "Preview"), result);
-}
-
-/**
- * What a dry run says about space, unless there is enough without an eviction.
- * @param {Fit} [fit]
- */
-function fitTexts(fit) {
-  const [short] = fit?.short_nodes ?? [];
-  return [
-    ...(fit && short
-      ? [
-          `It fits on ${fit.fitting_nodes} of ${count(fit.nodes, "node")}, and ${short.node_id} lacks ${bytes(short.lacking_bytes)}`,
-        ]
-      : []),
-    ...(fit?.evictions.length ? [`Copies of ${count(fit.evictions.length, "other version")} would be evicted`] : []),
-  ];
 }

@@ -1,12 +1,13 @@
 // The job list and the details of one job.
 
 import { cancelJob, retryJob } from "./actions.js";
-import { h, prose } from "./dom.js";
+import { h } from "./dom.js";
+import { prose, warningTexts } from "./messages.js";
 import { fragmentFor, may, state } from "./state.js";
 import { waitGroups, waitLine } from "./waiting.js";
 import {
+  ACTIONS,
   action,
-  actionsHeading,
   ago,
   badge,
   bar,
@@ -25,23 +26,33 @@ import {
   outcome,
   pagedTable,
   row,
+  sourceText,
+  took,
   words,
 } from "./widgets.js";
 
-/** @param {Pick<JobBase, "status" | "progress">} job */
+/**
+ * Only the leader knows the bytes of an unfinished copy, and only while its job runs.
+ * @param {Pick<JobBase, "status" | "progress" | "cost">} job
+ */
 export function progress(
-  { status, progress: { bytes_staged, bytes_total, bytes_per_second } },
+  { status, progress: { bytes_staged, bytes_total, bytes_per_second }, cost },
   label = "Job progress",
 ) {
+  if (status === "completed") {
+    const text = bytes(bytes_total) + (cost ? ` in ${took(cost.duration_ms)}` : "");
+    return h("div.row", {}, bar(label, 1, status), h("small", {}, text));
+  }
+  if (hasEnded({ status })) return h("p.muted", {}, "Stopped before it finished");
+  if (state.problem) return h("p.muted", {}, "Progress unknown");
   const parts = [`${bytes(bytes_staged)} of ${bytes(bytes_total)}`];
-  if (bytes_per_second > 0 && !state.problem) {
+  if (bytes_per_second > 0) {
     parts.push(`${bytes(bytes_per_second)}/s`, `${duration((bytes_total - bytes_staged) / bytes_per_second)} left`);
   }
-  const done = status === "completed" ? 1 : bytes_staged / (bytes_total || 1);
-  return h("div.row", {}, bar(label, done, status), h("small", {}, parts.join(" · ")));
+  return h("div.row", {}, bar(label, bytes_staged / (bytes_total || 1), status), h("small", {}, parts.join(" · ")));
 }
 
-/** @param {JobBase} job */
+/** @param {{status: string}} job */
 const hasEnded = (job) => ["completed", "failed", "canceled"].includes(job.status);
 
 /** @param {JobBase} job */
@@ -49,7 +60,7 @@ const statusBadge = (job) => (hasEnded(job) ? badge : liveBadge)(job.status);
 
 /** @param {JobBase} job */
 function jobAction(job) {
-  if (job.status === "completed") return null;
+  if (job.status === "completed" || job.read_only) return null;
   return hasEnded(job) ? action("Retry", () => retryJob(job)) : action("Cancel job", () => cancelJob(job));
 }
 
@@ -77,7 +88,7 @@ export const jobTable = (list, jobs) =>
   h(
     "div.jobs",
     {},
-    pagedTable(list, 5, ["Job", "Model", "Status", "Progress", "Nodes", "Started", actionsHeading()], jobs, (job) =>
+    pagedTable(list, 5, ["Job", "Model", "Status", "Progress", "Nodes", "Started", ACTIONS], jobs, (job) =>
       row(
         job.job_id,
         h(
@@ -115,6 +126,21 @@ export function jobList({ jobs, omits_jobs }) {
 function transfer({ wire_bytes, content_bytes, bases }) {
   const deltas = bases.length > 0 ? `, as deltas against ${bases.map(fullName).join(", ")}` : "";
   return h("small", {}, `On the wire: ${bytes(wire_bytes)} for ${bytes(content_bytes)} from peers${deltas}`);
+}
+
+/** @param {JobCost} cost */
+function costFacts({ duration_ms, source_bytes, peer_bytes, cross_zone_bytes, slowest_node: node, slowest_node_ms }) {
+  const [source, peers, zones] = [source_bytes, peer_bytes, cross_zone_bytes].map((size) =>
+    size === null ? "unknown" : bytes(size),
+  );
+  const entries = {
+    Took: took(duration_ms),
+    "From the source": source,
+    "From peers": peers,
+    "Across zones": zones,
+    "Slowest node": node && [link({ node }, node), slowest_node_ms !== null && `, ${took(slowest_node_ms)}`],
+  };
+  return h("section", { "aria-label": "Cost" }, facts(entries));
 }
 
 /**
@@ -155,12 +181,12 @@ function placementTable(job) {
         node,
         h("span", {}, link({ node }, node), node === job.seed_node_id && h("small", {}, " seed")),
         (isFinal || hasEnded(job) ? badge : liveBadge)(status),
-        status !== "stopped" &&
+        (status === "staged" || !(isFinal || hasEnded(job) || state.problem)) &&
           h(
             "div.row",
             {},
             bar(node, placement.staged_bytes / size, status),
-            h("small", {}, status === "acquiring" && !state.problem && timeLeft(node, size)),
+            h("small", {}, status === "acquiring" && timeLeft(node, size)),
           ),
         wait ? waitLine(wait, false) : outcome(placement),
       );
@@ -189,14 +215,17 @@ export const jobDetails = (job) => [
     Kind: job.kind,
     Pin: job.pin && link({ pin: job.pin }, job.pin),
     "Created by": job.created_by,
-    Source: job.source,
+    Source: sourceText(job),
     Started: job.transitions.planned && ago(job.transitions.planned),
     Priority: job.priority !== 0 && String(job.priority),
   }),
+  job.cost && costFacts(job.cost),
   job.transfer && transfer(job.transfer),
   job.status === "failed" && h("p.notice", {}, ...prose(job.last_error ?? "")),
   // A stale read has only the text.
-  job.waiting ? waitGroups(job.waiting) : job.waiting_for && h("p.notice.warn", {}, `Waiting: ${job.waiting_for}`),
+  job.waiting
+    ? waitGroups(job.waiting)
+    : job.waiting_for && h("p.notice.warn", {}, ...prose(`Waiting: ${job.waiting_for}`)),
+  h("p.notice.warn", {}, ...prose(warningTexts(job.warnings).join("\n"))),
   placementTable(job),
-  ...job.warnings.map((warning) => h("small", {}, `Warning: ${warning.detail}`)),
 ];

@@ -2,15 +2,16 @@
 
 import { distribute } from "./actions.js";
 import { setToken } from "./api.js";
-import { byId, h, input, prose, update } from "./dom.js";
+import { byId, h, input, reveal, update } from "./dom.js";
 import { closeForms } from "./forms.js";
 import { jobDetails, jobList } from "./jobs.js";
+import { prose } from "./messages.js";
 import { legend, modelDetails, modelGrid } from "./models.js";
 import { nodeDetails, nodeList } from "./nodes.js";
 import { notices } from "./notices.js";
-import { createPin } from "./pin-actions.js";
+import { createPin } from "./pin-forms.js";
 import { pinDetails, pinList } from "./pins.js";
-import { changes, currentNotes, followFragment, refresh, resume, select, setFilter, signOut, state } from "./state.js";
+import { changes, followFragment, refresh, resume, select, setFilter, signOut, state } from "./state.js";
 import { summary } from "./summary.js";
 import { action, badge, duration, empty, fullName } from "./widgets.js";
 
@@ -51,6 +52,18 @@ const scope = ({ caller: { scope, role } }) =>
 const titleOf = ({ job, pin, node, model }) =>
   model ? fullName(model) : job ? `Job ${job}` : pin ? `Pin ${pin}` : `Node ${node}`;
 
+/**
+ * @param {import("./links.js").Subject} subject
+ * @param {Caller} caller
+ */
+function missingText({ job, pin, node, model }, { scope }) {
+  const what = model ? `model ${fullName(model)}` : job ? `job “${job}”` : pin ? `pin “${pin}”` : `node “${node}”`;
+  return `There is no ${what}${scope && !node ? " in your token's scope" : ""}.`;
+}
+
+/** @type {Note | undefined} The last note that was scrolled into view. */
+let revealed;
+
 function renderDetails() {
   const { selected, data } = state;
   if (!selected || !data) {
@@ -58,24 +71,32 @@ function renderDetails() {
     dialog.close();
     return update(dialog);
   }
-  const { job, model, pin, history, error } = state.details;
+  const { job, model, pin, history } = state.details;
+  const node = data.nodes.find(({ node_id }) => node_id === selected.node);
+  const isMissing = selected.node ? !node : state.details.isMissing;
+  const error = isMissing ? missingText(selected, data.caller) : state.details.error;
+  const notes = state.note?.() ?? [];
   const title = titleOf(selected);
   document.title = `${title} · Mooncake`;
-  const content = selected.node
-    ? nodeDetails(selected.node, data)
+  const content = node
+    ? nodeDetails(node)
     : (job && jobDetails(job)) || (model && modelDetails(model)) || (pin && pinDetails(pin, history));
   const hadFocus = dialog.contains(document.activeElement);
   update(
     dialog,
     h("header", {}, h("h2", { id: "details-title" }, title), h("button", { onclick: () => select(null) }, "Close")),
     h("div.notices", {}, ...notices()),
-    h("p.notice", { role: "alert" }, ...prose((!state.problem && error) || "")),
-    h("p.notice.warn", { "aria-live": "polite" }, ...prose(currentNotes().join("\n"))),
+    h("p.notice", { role: "alert" }, ...prose(((isMissing || !state.problem) && error) || "")),
+    h("p.notice.warn", { id: "note", "aria-live": "polite" }, ...prose(notes.join("\n"))),
     ...(content ?? [!error && empty("Loading…")]),
   );
   if (!dialog.open) dialog.showModal();
   // The link or button that had the focus may be gone.
   else if (hadFocus && !dialog.contains(document.activeElement)) dialog.querySelector("button")?.focus();
+  if (notes.length > 0 && revealed !== state.note) {
+    revealed = state.note;
+    reveal(byId("note"));
+  }
 }
 
 function render() {

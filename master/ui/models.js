@@ -1,28 +1,26 @@
 // The grid of models and nodes, and the copies of one model.
 
-import { deleteCopy, deleteModel, verifyModel } from "./actions.js";
+import { deleteModel, verifyModel } from "./actions.js";
+import { copyTable, keptBy, lastUse } from "./copies.js";
 import { h } from "./dom.js";
 import { matchesFilter } from "./nodes.js";
 import { newestFirst, roleBadges, versionLink } from "./pins.js";
 import { MODELS_PER_PAGE, refresh, state } from "./state.js";
 import {
+  ACTIONS,
   action,
-  actionsHeading,
-  ago,
-  badge,
-  byUrgency,
   bytes,
   count,
   empty,
+  facts,
   fullName,
   isSame,
   link,
   modelLink,
   number,
-  outcome,
-  pagedTable,
   pager,
   row,
+  sourceText,
   table,
 } from "./widgets.js";
 
@@ -40,7 +38,9 @@ const KINDS = [
 ];
 
 export const legend = () =>
-  KINDS.toReversed().flatMap(({ name, tone, symbol }) => [h(`span.cell.${tone}`, { fill: 0.5 }, symbol), name]);
+  KINDS.toReversed().map(({ name, tone, symbol }) =>
+    h("span", {}, h(`span.cell.${tone}`, { fill: 0.5 }, symbol), name),
+  );
 
 /** @param {string} states */
 function describe(states) {
@@ -106,17 +106,13 @@ function gridColumns(nodes) {
 }
 
 /** @type {(key: string, title: Node | string) => HTMLElement} */
-const groupRow = (key, title) => h("tr", { "data-key": key }, h("th", { colspan: 6 }, title));
+const groupRow = (key, title) => h("tr", { "data-key": key }, h("th", { colspan: 7 }, title));
 
-/** @param {ModelBase} model */
-const keptBy = ({ usage }) => `kept by ${usage?.kept_by.map(({ detail }) => detail).join(", ") || "nothing"}`;
-
-/** @param {ModelBase} model */
-function lastUse(model) {
-  const { nodes_in_use, last_used_at } = model.usage ?? {};
-  if (nodes_in_use) return h("small", { title: keptBy(model) }, `now, on ${count(nodes_in_use, "node")}`);
-  return last_used_at ? ago(last_used_at) : h("small", {}, "unknown");
-}
+/**
+ * The masters refuse to delete a version that a pin or an unfinished job needs.
+ * @param {ModelBase} model
+ */
+const isNeeded = ({ usage }) => usage?.kept_by.some(({ kind }) => kind === "pin" || kind === "job");
 
 /** @param {Data} data */
 export function modelGrid({ models, matching_models, nodes, pins }) {
@@ -130,6 +126,7 @@ export function modelGrid({ models, matching_models, nodes, pins }) {
       bytes(model.total_size_bytes),
       number(model.states.match(/s/g)?.length ?? 0),
       lastUse(model),
+      keptBy(model, true),
       h(
         "div.cells",
         { role: "img", "aria-label": describe(model.states) },
@@ -138,8 +135,8 @@ export function modelGrid({ models, matching_models, nodes, pins }) {
       h(
         "div.row",
         {},
-        action("Verify", () => verifyModel(model)),
-        action("Delete", () => deleteModel(model)),
+        model.states.includes("s") && action("Verify", () => verifyModel(model)),
+        !isNeeded(model) && action("Delete", () => deleteModel(model)),
       ),
     );
   const unpinned = new Set(models);
@@ -158,35 +155,21 @@ export function modelGrid({ models, matching_models, nodes, pins }) {
   return h(
     "div",
     {},
-    table(["Model", "Size", "Copies", "Last use", heading, actionsHeading()], rows),
+    table(["Model", "Size", "Copies", "Last use", "Kept by", heading, ACTIONS], rows),
     pager("models", MODELS_PER_PAGE, matching_models, refresh),
   );
 }
 
 /** @param {Model} model */
 export function modelDetails(model) {
-  const copies = pagedTable(
-    "details",
-    12,
-    ["Node", "State", "Path or error", actionsHeading()],
-    byUrgency(model.placements),
-    (copy) =>
-      row(
-        copy.node_id,
-        link({ node: copy.node_id }, copy.node_id),
-        badge(copy.state),
-        outcome(copy),
-        action("Delete", () => deleteCopy(model, copy.node_id)),
-      ),
-  );
+  const copies = model.placements.map((copy) => ({ ...copy, model }));
   const digest = model.root ? `root digest ${model.root}` : "not fully downloaded";
   return [
     h("small", {}, `${count(model.files, "file")} · ${bytes(model.total_size_bytes)} · ${digest}`),
-    ...(model.usage ? [h("small", {}, keptBy(model))] : []),
-    ...(model.source ? [h("small", {}, `from ${model.source}`)] : []),
+    facts({ Source: sourceText(model), "Last use": lastUse(model), "Kept by": keptBy(model, false) }),
     ...description().map((text) => h("small", {}, text)),
     ...(state.details.signers ?? []).map((signer) => h("small", {}, `signed by ${signer}`)),
-    h("div.scroll", {}, copies),
+    h("div.scroll", {}, copyTable("Node", 12, copies)),
   ];
 }
 

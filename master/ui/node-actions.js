@@ -2,24 +2,10 @@
 
 import { post } from "./api.js";
 import { h } from "./dom.js";
+import { drainVerdict } from "./drain-verdict.js";
 import { openForm } from "./forms.js";
-import { count, fullName } from "./widgets.js";
 
 const CORDONED = "mooncake.distribution/cordoned";
-
-/** @param {DrainProgress} progress */
-function drainNotes({ jobs, only_copies, blocked = [] }) {
-  const remaining = [
-    jobs.length > 0 && count(jobs.length, "unfinished job"),
-    only_copies.length > 0 && `${count(only_copies.length, "model")} without a checked copy elsewhere`,
-  ].filter(Boolean);
-  const verdict =
-    remaining.length > 0 ? `do not stop the node yet. It has ${remaining.join(" and ")}` : "the node can be stopped";
-  return [
-    `Checked at ${new Date().toLocaleTimeString()}: ${verdict}.`,
-    ...blocked.slice(0, 5).map(({ model_ref, reason }) => `Blocked by ${fullName(model_ref)}: ${reason}`),
-  ];
-}
 
 /**
  * Repeating a drain checks the other copies again, and is the only way to learn its progress.
@@ -32,7 +18,7 @@ export function drainNode({ node_id, draining }) {
   const [title, button] = draining ? [`Check the drain of ${node_id}?`, "Check drain"] : [`Drain ${node_id}?`, "Drain"];
   openForm({ title, button, content: [h("p", {}, text)] }, async () => ({
     show: { node: node_id },
-    notes: drainNotes(await post(`nodes/${encodeURIComponent(node_id)}/drain`, {})),
+    note: await drainVerdict(node_id, () => post(`nodes/${encodeURIComponent(node_id)}/drain`, {})),
   }));
 }
 

@@ -1,17 +1,15 @@
 // The node table and the details of one node.
 
-import { deleteCopy } from "./actions.js";
+import { copyTable } from "./copies.js";
 import { h } from "./dom.js";
 import { jobTable, omissionNote } from "./jobs.js";
+import { prose } from "./messages.js";
 import { cordonNode, drainNode, uncordonNode, undrainNode } from "./node-actions.js";
 import { setFilter, state } from "./state.js";
 import {
   action,
-  actionsHeading,
   ago,
-  badge,
   bar,
-  byUrgency,
   bytes,
   empty,
   errorText,
@@ -19,22 +17,25 @@ import {
   labelText,
   link,
   liveBadge,
-  modelLink,
   number,
-  outcome,
   pagedTable,
   rate,
   row,
 } from "./widgets.js";
 
 /** @param {NodeView} node */
-export const nodeStatus = ({ status, draining, cordoned }) =>
-  status !== "up" ? status : draining ? "draining" : cordoned ? "cordoned" : "up";
+const isRevoked = ({ summary }) => summary.split(",").includes("revoked");
+
+/** @param {NodeView} node */
+export function nodeStatus(node) {
+  if (isRevoked(node)) return "revoked";
+  return node.status !== "up" ? node.status : node.draining ? "draining" : node.cordoned ? "cordoned" : "up";
+}
 
 /** @param {NodeView} node */
 const statusBadges = (node) => node.summary.split(",").map((word) => liveBadge(word));
 
-export const STATUSES = ["down", "suspected", "draining", "cordoned", "up"];
+export const STATUSES = ["revoked", "down", "suspected", "draining", "cordoned", "up"];
 
 /**
  * Sort keys by column. Ties keep the order of the response, which is by id.
@@ -68,16 +69,18 @@ export function spaceBar(free, staged) {
 }
 
 /**
- * Only the leader knows how much is free now.
+ * Only the leader knows how much is free now, and only on a node that is up.
  * @param {NodeView} node
  */
-const space = ({ free_bytes, staged_bytes }) =>
-  h(
+function space({ status, free_bytes, staged_bytes }) {
+  const isKnown = status === "up" && !state.problem;
+  return h(
     "div.row",
     {},
-    !state.problem && spaceBar(free_bytes, staged_bytes),
-    h("small", {}, `${bytes(staged_bytes)} staged`, !state.problem && ` · ${bytes(free_bytes)} free`),
+    isKnown && spaceBar(free_bytes, staged_bytes),
+    h("small", {}, `${bytes(staged_bytes)} staged`, isKnown && ` · ${bytes(free_bytes)} free`),
   );
+}
 
 /** @param {Data} data */
 export function nodeList({ nodes }) {
@@ -109,40 +112,28 @@ export function nodeList({ nodes }) {
  * @param {string} node
  * @param {ModelList} list
  */
-function copyTable(node, { models, next_page_token }) {
+function modelsOn(node, { models, next_page_token }) {
   const copies = models.flatMap((model) =>
     model.placements.filter((copy) => copy.node_id === node).map((copy) => ({ ...copy, model })),
   );
-  const headings = ["Model", "Size", "State", "Path or error", actionsHeading()];
   return h(
     "section.scroll",
     { "aria-label": "Models on this node" },
     h("h3", {}, "Models"),
-    copies.length === 0
-      ? empty("No models.")
-      : pagedTable("details", 8, headings, byUrgency(copies), ({ model, ...copy }) =>
-          row(
-            JSON.stringify(model.model_ref),
-            modelLink(model.model_ref),
-            bytes(model.total_size_bytes),
-            badge(copy.state),
-            outcome(copy),
-            action("Delete", () => deleteCopy(model, node)),
-          ),
-        ),
+    copies.length === 0 ? empty("No models.") : copyTable("Model", 8, copies),
     next_page_token &&
       h("small", {}, `The list is incomplete. For all models, run mooncakectl models list --node ${node}`),
   );
 }
 
-/**
- * @param {string} id
- * @param {Data} data
- */
-export function nodeDetails(id, { nodes }) {
-  const { jobs, omitsJobs, models, error } = state.details;
-  const node = nodes.find(({ node_id }) => node_id === id);
-  if (!node) return [!error && h("p.notice", {}, "No node with this id is registered.")];
+/** @param {string} node */
+const revokedText = (node) =>
+  `Its key is revoked, so it cannot connect. Give it a new key, or run \`mooncakectl certs revoke --undo ${node}\`.`;
+
+/** @param {NodeView} node */
+export function nodeDetails(node) {
+  const { jobs, omitsJobs, models } = state.details;
+  const id = node.node_id;
   return [
     h(
       "div.row",
@@ -154,6 +145,7 @@ export function nodeDetails(id, { nodes }) {
         ? action("Uncordon", () => uncordonNode(node), "drain")
         : action("Cordon", () => cordonNode(node), "drain"),
     ),
+    isRevoked(node) && h("p.notice", {}, ...prose(revokedText(id))),
     space(node),
     facts({
       Version: node.version,
@@ -179,6 +171,6 @@ export function nodeDetails(id, { nodes }) {
           : empty("No jobs."),
         omitsJobs && omissionNote(`--node ${id}`),
       ),
-    models && copyTable(id, models),
+    models && modelsOn(id, models),
   ];
 }

@@ -1,6 +1,7 @@
 // What stays in view above everything else: why the data is not live, and requests that have outlasted their forms.
 
-import { h, prose } from "./dom.js";
+import { h } from "./dom.js";
+import { prose } from "./messages.js";
 import { report, state } from "./state.js";
 import { duration } from "./widgets.js";
 

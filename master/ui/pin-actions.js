@@ -1,99 +1,23 @@
-// The dialogs that change pins.
+// The confirmations that change a pin as it was shown: delete, roll back, promote, confirm and resume.
 
 import { asApiError, get, post, remove } from "./api.js";
 import { h } from "./dom.js";
-import { contentFields, pair, parseContent, parseTargets, sourceField, targetsField } from "./fields.js";
-import { FieldError, field, openForm, previewRow, warningTexts } from "./forms.js";
-import { may } from "./state.js";
-import { count, fullName, labelText } from "./widgets.js";
+import { openForm } from "./forms.js";
+import { count, fullName, isSame, some } from "./widgets.js";
 
-/** @import {Values} from "./forms.js" */
-
-/** @param {PinSettings} settings */
-const targetsText = ({ target_nodes, selector }) => target_nodes?.join(", ") ?? labelText(selector ?? {});
-
-const NEW_PIN = { targets: "", count: "", keep: "", max_reloading: "" };
-
-/** @param {typeof NEW_PIN} values */
-const settingsFields = ({ targets, count, keep, max_reloading }) => [
-  targetsField(targets),
-  pair(
-    field("Number of nodes", "count", "All targets", { type: "number", min: 1, value: count }),
-    field("Versions to keep", "keep", "2", { type: "number", min: 1, value: keep }),
-  ),
-  field("Engines that reloads may take", "max_reloading", "25%", { value: max_reloading }),
-];
-
-/** @param {Values} values */
-function parseMaxReloading({ max_reloading }) {
-  if (!max_reloading) return undefined;
-  if (/^([1-9]\d{0,5}|([1-9]\d?|100)%)$/.test(max_reloading)) return max_reloading;
-  throw new FieldError("max_reloading", "Give a number of engines such as 2, or a share from 1% to 100%");
-}
+const CHANGED =
+  "The pin was changed or replaced meanwhile, so nothing was done. Close this form to see it as it is now.";
 
 /**
- * The API replaces all settings, so this repeats those that the form does not show.
- * @param {Values} values
- * @param {PinSettings} before
+ * Fails unless the pin is still as a confirmation showed it. A pin that is created again has another generation.
+ * @param {Pin} pin
+ * @returns {Promise<PinDetails>}
  */
-function parseSettings(values, before) {
-  const { target_nodes, selector, ...others } = before;
-  // A label's value can contain a comma, so unchanged text is not parsed.
-  const isUnchanged = (target_nodes || selector) && values.targets === targetsText(before).trim();
-  return {
-    ...others,
-    ...(isUnchanged ? { target_nodes, selector } : parseTargets(values.targets)),
-    count: values.count ? Number(values.count) : null,
-    keep: values.keep ? Number(values.keep) : null,
-  };
+async function unchanged({ name, generation }) {
+  const now = await get(`pins/${name}`);
+  if (now.generation !== generation) throw new Error(CHANGED);
+  return now;
 }
-
-/**
- * What the pin has for the fields that apply to a source.
- * @param {PinDetails} pin
- */
-function contentValues({ request, filters = [], pending, current }) {
-  /** @param {string} name A filter is an option such as `--include "*.json"`. */
-  const shown = (name) =>
-    filters
-      .filter((option) => option.startsWith(`--${name} `))
-      .map((option) => option.slice(name.length + 3).replace(/^"(.*)"$/, "$1"));
-  // Without its request, as after a push, a pin has only its version's name and an abbreviation of its filters.
-  const { model, include, exclude, weights } = request ?? {
-    model: (pending ?? current).model_ref,
-    include: shown("include"),
-    exclude: shown("exclude"),
-    weights: shown("weights")[0],
-  };
-  /** @param {string[]} patterns */
-  const text = (patterns = []) => patterns.map((it) => (/[\s"]/.test(it) ? JSON.stringify(it) : it)).join(" ");
-  const model_id = model?.model_id ?? "";
-  return { model_id, revision: "", include: text(include), exclude: text(exclude), weights: weights ?? "" };
-}
-
-/** @param {PinDetails} pin */
-const settingsValues = ({ settings, max_reloading = "100%" }) => ({
-  targets: targetsText(settings),
-  count: String(settings.count ?? ""),
-  keep: String(settings.keep ?? ""),
-  max_reloading,
-});
-
-/**
- * Gives the fields that the user has not edited the pin's new values, and returns the labels of those that had changed.
- * @param {HTMLElement} form
- * @param {PinDetails[]} pins Before and after someone else's change.
- */
-function rebase(form, ...pins) {
-  /** @type {Values[]} */
-  const [before, after] = pins.map((pin) => ({ ...contentValues(pin), ...settingsValues(pin) }));
-  const changed = [...form.querySelectorAll("input")].filter(({ name }) => before[name] !== after[name]);
-  for (const input of changed) if (input.value.trim() === before[input.name].trim()) input.value = after[input.name];
-  return changed.map(({ name, labels }) => `${labels?.[0].textContent} is now ${after[name] || "empty"}.`);
-}
-
-/** @param {unknown} error */
-const isConflict = (error) => asApiError(error).code === "pin_conflict";
 
 /**
  * Changes a pin only if it is still as the confirmation showed it.
@@ -102,80 +26,22 @@ const isConflict = (error) => asApiError(error).code === "pin_conflict";
  * @param {object} body
  */
 async function change(pin, path, body) {
+  // The masters ignore `if_generation` in a request that keeps the versions and settings, such as one to resume.
+  await unchanged(pin).catch((error) => {
+    if (!asApiError(error).transient) throw error;
+  });
   try {
-    return await post(path, { ...body, if_generation: pin.generation });
+    await post(path, { ...body, if_generation: pin.generation });
   } catch (error) {
-    if (!isConflict(error)) throw error;
+    if (asApiError(error).code !== "pin_conflict") throw error;
     throw new Error(`${asApiError(error).message}\nClose this form to see the pin as it is now.`, { cause: error });
   }
-}
-
-/**
- * @param {string} title
- * @param {string} button
- * @param {import("./dom.js").Child[]} fields
- * @param {(values: Values, dry_run: boolean) => Promise<PinApplied>} apply
- */
-function openPinForm(title, button, fields, apply) {
-  const preview = previewRow(async (values) => {
-    const { outcome, pin, warnings, fit } = await apply(values, true);
-    const model = fullName((pin.pending ?? pin.current).model_ref);
-    return { summary: `The pin would be ${outcome}: ${model} on ${count(pin.nodes, "node")}`, warnings, fit };
-  });
-  return openForm({ title, button, content: [...fields, preview] }, async (values) => {
-    const { pin, warnings } = await apply(values, false);
-    return { show: { pin: pin.name }, notes: warningTexts(warnings) };
-  });
-}
-
-export function createPin() {
-  const name = field("Pin name", "name", "Lowercase, such as chat", { required: true });
-  const fields = [name, sourceField(true), ...contentFields(), ...settingsFields(NEW_PIN)];
-  openPinForm("Create a pin", "Create pin", fields, async (values, dry_run) => {
-    const request = { name: values.name, ...parseContent(values), settings: parseSettings(values, {}), dry_run };
-    try {
-      return await post("pins", { ...request, max_reloading: parseMaxReloading(values), if_generation: 0 });
-    } catch (error) {
-      throw isConflict(error)
-        ? new FieldError("name", "A pin has this name already. Update it, or choose another")
-        : error;
-    }
-  });
+  return { show: { pin: pin.name } };
 }
 
 /** @param {PinDetails} pin */
-export function updatePin(pin) {
-  const hint = h("small", {}, "Give a source to deploy another version. Without one, only the settings change.");
-  const fields = [
-    ...(may("download") ? [hint, sourceField(false), ...contentFields(contentValues(pin))] : []),
-    ...settingsFields(settingsValues(pin)),
-  ];
-  const form = openPinForm(`Update pin ${pin.name}`, "Update pin", fields, async (values, dry_run) => {
-    if (!values.source && Object.entries(contentValues(pin)).some(([name, text]) => (values[name] ?? text) !== text)) {
-      throw new FieldError("source", "Give the source too: the name, revision and file selection apply to a source");
-    }
-    const request = {
-      name: pin.name,
-      ...(values.source && parseContent(values)),
-      settings: parseSettings(values, pin.settings),
-      max_reloading: parseMaxReloading(values),
-    };
-    try {
-      return await post("pins", { ...request, if_generation: dry_run ? undefined : pin.generation, dry_run });
-    } catch (error) {
-      const before = pin;
-      if (isConflict(error)) pin = await get(`pins/${pin.name}`);
-      if (pin.generation === before.generation) throw error;
-      const [was, latest] = [before, pin].map(({ pending, current }) => fullName((pending ?? current).model_ref));
-      const changes = [...(was === latest ? [] : [`Its version is now ${latest}.`]), ...rebase(form, before, pin)];
-      const advice = "What you typed is kept. Check the form, and submit it again.";
-      throw new Error(["The pin was changed in the meantime.", ...changes, advice].join(" "), { cause: error });
-    }
-  });
-}
-
-/** @param {PinDetails} pin */
-export function deletePin({ name, nodes, engine_health }) {
+export function deletePin(pin) {
+  const { name, nodes, engine_health } = pin;
   const engines = engine_health?.following ?? 0;
   const content = [
     h(
@@ -188,7 +54,7 @@ export function deletePin({ name, nodes, engine_health }) {
     h("p.notice.warn", {}, "An engine that loads the pin's path cannot start afterwards."),
   ];
   openForm({ title: `Delete pin ${name}?`, button: "Delete pin", destructive: true, content }, async () => {
-    await remove(`pins/${name}`).catch((error) => {
+    await remove(`pins/${name}`, () => unchanged(pin)).catch((error) => {
       // An earlier attempt may have succeeded without a response.
       if (asApiError(error).code !== "pin_not_found") throw error;
     });
@@ -212,10 +78,9 @@ export function rollBackPin(pin, version) {
         `It is missing on ${count(missing, "node")}. A node keeps its link until it has this version.`,
       ),
   ];
-  openForm({ title: `Roll back pin ${pin.name}?`, button: "Roll back", content }, async () => {
-    await change(pin, `pins/${pin.name}/rollback`, { to: version.model_ref });
-    return { show: { pin: pin.name } };
-  });
+  openForm({ title: `Roll back pin ${pin.name}?`, button: "Roll back", content }, () =>
+    change(pin, `pins/${pin.name}/rollback`, { to: version.model_ref }),
+  );
 }
 
 /** @param {Pin} pin It has a held update. */
@@ -226,10 +91,44 @@ export function promotePin(pin) {
     staged_nodes < pin.nodes &&
       h("p.notice.warn", {}, `It is missing on ${count(pin.nodes - staged_nodes, "node")}, so the switch may wait.`),
   ];
-  openForm({ title: `Promote the update of pin ${pin.name}?`, button: "Promote", content }, async () => {
-    await change(pin, "pins", { name: pin.name, settings: pin.settings, hold: false });
-    return { show: { pin: pin.name } };
-  });
+  openForm({ title: `Promote the update of pin ${pin.name}?`, button: "Promote", content }, () =>
+    change(pin, "pins", { name: pin.name, settings: pin.settings, hold: false }),
+  );
+}
+
+/**
+ * Shows what the nodes link now, which only the pin's own details have.
+ * @param {PinDetails} pin It was restored from a backup.
+ */
+export function confirmPin(pin) {
+  const version = (pin.links_good_version && pin.good_version) || pin.current.model_ref;
+  const content = [
+    h(
+      "p",
+      {},
+      `Nodes will link to the backup's version, ${fullName(version)}, and engines that follow the pin reload.`,
+    ),
+    pin.pending &&
+      h("p", {}, `Its update to ${fullName(pin.pending.model_ref)} ${pin.held ? "stays held" : "goes on"}.`),
+    h("p", {}, "To keep a newer version, update the pin instead."),
+  ];
+  const check = async () => {
+    const { links = [], silent_nodes = [] } = (await unchanged(pin)).unconfirmed ?? {};
+    return [
+      ...links.map(({ model_ref, nodes }) =>
+        h(
+          isSame(model_ref, version) ? "p" : "p.notice.warn",
+          {},
+          `${fullName(model_ref)} is linked on `,
+          ...some(nodes, String),
+        ),
+      ),
+      silent_nodes.length > 0 && h("p.notice.warn", {}, "The link is unknown on ", ...some(silent_nodes, String)),
+    ];
+  };
+  openForm({ title: `Confirm pin ${pin.name}?`, button: "Confirm", content, check }, () =>
+    change(pin, `pins/${pin.name}/confirm`, {}),
+  );
 }
 
 /**
@@ -251,8 +150,7 @@ export function resumePin(pin) {
     ),
     h("p.notice.warn", {}, stopReason(pin)),
   ];
-  openForm({ title: `Resume the rollout of pin ${pin.name}?`, button: "Resume", content }, async () => {
-    await change(pin, "pins", { name: pin.name, settings: pin.settings, resume_reloads: true });
-    return { show: { pin: pin.name } };
-  });
+  openForm({ title: `Resume the rollout of pin ${pin.name}?`, button: "Resume", content }, () =>
+    change(pin, "pins", { name: pin.name, settings: pin.settings, resume_reloads: true }),
+  );
 }

@@ -1,13 +1,15 @@
 // The pin table and the details of one pin.
 
-import { h, prose } from "./dom.js";
+import { h } from "./dom.js";
 import { progress } from "./jobs.js";
-import { deletePin, promotePin, resumePin, rollBackPin, stopReason, updatePin } from "./pin-actions.js";
+import { prose } from "./messages.js";
+import { confirmPin, deletePin, promotePin, resumePin, rollBackPin, stopReason } from "./pin-actions.js";
+import { updatePin } from "./pin-forms.js";
 import { state } from "./state.js";
 import { waitLine } from "./waiting.js";
 import {
+  ACTIONS,
   action,
-  actionsHeading,
   ago,
   badge,
   bytes,
@@ -105,10 +107,12 @@ export const roleBadges = (pin, version) =>
   );
 
 /**
- * The buttons for a rollout that has stopped or spent its budget. Resuming changes nothing that an owner declares.
+ * The buttons for a restored pin, and for a rollout that has stopped or spent its budget. Confirming and resuming change
+ * nothing that an owner declares.
  * @param {PinDetails} pin
  */
 function remedyButtons(pin) {
+  if (pin.unconfirmed) return [pin.team !== "other" && action("Confirm", () => confirmPin(pin))];
   if (!stopReason(pin)) return [];
   const good = pin.previous.find((version) => isSame(version.model_ref, pin.good_version));
   return [
@@ -122,18 +126,19 @@ const promoteButton = (pin) =>
   pin.held && pin.pending && !readOnlyReason(pin) && action("Promote", () => promotePin(pin));
 
 /** @param {PinDetails} pin */
+const updateButton = (pin) => !readOnlyReason(pin) && action("Update", () => updatePin(pin));
+
+/** @param {PinDetails} pin */
 const transfer = (pin) => [
   pin.progress && progress({ status: "replicating", progress: pin.progress }, "Pin progress"),
   pin.wait && waitLine(pin.wait, true),
 ];
 
-/** @param {PinDetails} pin */
-const unconfirmedText = ({ name }) =>
-  `This pin was restored from a backup, so its links do not move. Update it, or run \`mooncakectl pin confirm ${name}\`.`;
+const UNCONFIRMED = "This pin was restored from a backup, so its links do not move until it is confirmed or updated.";
 
 /** @param {PinDetails} pin */
 const engineTrouble = (pin) => [
-  pin.unconfirmed && h("p.error", {}, ...prose(unconfirmedText(pin))),
+  pin.unconfirmed && h("p.error", {}, UNCONFIRMED),
   !!pin.failed_engines && h("p.error", {}, `${count(pin.failed_engines, "engine")} could not load the version`),
   stopReason(pin) && h("p.error", {}, stopReason(pin)),
   pin.vanished_engines &&
@@ -154,10 +159,11 @@ export function pinList({ pins }) {
   const order = ["failing", "waiting_for_nodes", "staging", "ready"];
   /** @param {PinDetails} pin */
   const rank = (pin) =>
-    (pin.failed_engines || pin.engine_health?.down || isDegraded(pin) ? 0 : order.indexOf(pin.status)) -
-    (pin.pending ? 0.5 : 0);
+    (pin.unconfirmed || pin.failed_engines || pin.engine_health?.down || isDegraded(pin)
+      ? 0
+      : order.indexOf(pin.status)) - (pin.pending ? 0.5 : 0);
   const sorted = pins.toSorted((a, b) => rank(a) - rank(b));
-  return pagedTable("pins", 10, ["Pin", "Status", "Model", "Targets", "Staged", actionsHeading()], sorted, (pin) => {
+  return pagedTable("pins", 10, ["Pin", "Status", "Model", "Targets", "Staged", ACTIONS], sorted, (pin) => {
     const { current, pending } = pin;
     const failure = pending?.failures[0] ?? current.failures[0];
     return row(
@@ -174,10 +180,10 @@ export function pinList({ pins }) {
         failure && errorText(`${failure.node_id}: ${failure.error}`),
         ...engineTrouble(pin),
       ),
-      h("span.wrap", {}, targets(pin.settings)),
+      h("small.wrap", {}, targets(pin.settings)),
       `${number((pending ?? current).staged_nodes)} / ${number(pin.nodes)}` +
         (pin.unavailable_nodes ? `, ${number(pin.unavailable_nodes)} unavailable` : ""),
-      h("div.row", {}, ...remedyButtons(pin), promoteButton(pin)),
+      h("div.row", {}, ...remedyButtons(pin), promoteButton(pin), updateButton(pin)),
     );
   });
 }
@@ -225,7 +231,7 @@ function versionTable(pin) {
       canRollBack && action("Roll back", () => rollBackPin(pin, version)),
     );
   });
-  return table(["Version", "State", "Size", "Staged", "Added", actionsHeading()], rows);
+  return table(["Version", "State", "Size", "Staged", "Added", ACTIONS], rows);
 }
 
 /** @type {Record<string, string>} */
@@ -286,7 +292,7 @@ export function pinDetails(pin, history = []) {
       h("div.row.push", {}, h("span", { role: "status" }, statusBadge(pin)), serving(pin)),
       ...remedyButtons(pin),
       promoteButton(pin),
-      readOnly ? h("small", {}, readOnly) : action("Update", () => updatePin(pin)),
+      readOnly ? h("small", {}, readOnly) : updateButton(pin),
       !readOnly && action("Delete", () => deletePin(pin)),
     ),
     ...transfer(pin),

@@ -14,7 +14,6 @@ const PROGRESS_SAMPLES = 6;
 const MODEL_LIST_MS_PER_NODE = 15;
 /** Data whose reload takes longer than this no longer counts as live. */
 const OVERDUE_MS = 5000;
-const MAX_REPORTS = 5;
 
 export const state = {
   /** @type {Data | null} */
@@ -25,19 +24,17 @@ export const state = {
   liveAt: 0,
   needsToken: false,
   tokenError: "",
-  /** @type {number[]} */
-  rates: Array(RATE_SAMPLES).fill(0),
+  /** @type {(number | null)[]} Bytes per second in the last polls; null where that is unknown. */
+  rates: Array(RATE_SAMPLES).fill(null),
   ...parseFragment(location.hash),
   pages: { jobs: 0, models: 0, nodes: 0, pins: 0, details: 0, related: 0 },
   /** @type {Details} */
   details: {},
   /**
    * What the last action reported about the selected subject.
-   * @type {string[]}
+   * @type {Note | undefined}
    */
-  notes: [],
-  /** The facts that the notes rest on; empty until the first reload after the action. */
-  basis: "",
+  note: undefined,
   /**
    * The requests whose forms were closed before they ended, by form.
    * @type {Map<object, RequestReport>}
@@ -62,7 +59,7 @@ export function followFragment() {
   const { selected, filters } = parseFragment(location.hash);
   const before = state.filters;
   const isOtherSubject = JSON.stringify(selected) !== JSON.stringify(state.selected);
-  if (isOtherSubject) Object.assign(state, { selected, details: {}, notes: [] });
+  if (isOtherSubject) Object.assign(state, { selected, details: {}, note: undefined });
   state.filters = filters;
   for (const list of /** @type {const} */ (["jobs", "models", "nodes"])) {
     if (filters[list] !== before[list]) state.pages[list] = 0;
@@ -80,14 +77,14 @@ export const fragmentFor = (subject) => toFragment(subject, { ...state.filters, 
 /**
  * Opens the details of a job, model, pin or node, or closes them.
  * @param {Subject | null} subject
- * @param {string[]} notes
+ * @param {Note} [note]
  */
-export function select(subject, notes = []) {
+export function select(subject, note) {
   const fragment = fragmentFor(subject);
   if (fragment !== (location.hash || "#")) history.pushState(null, "", fragment);
   else refresh();
   followFragment();
-  Object.assign(state, { notes, basis: "" });
+  state.note = note;
   redraw();
 }
 
@@ -99,30 +96,19 @@ export function select(subject, notes = []) {
 export function report(form, entry) {
   if (entry && state.data) state.reports.set(form, entry);
   else state.reports.delete(form);
-  for (const oldest of [...state.reports.keys()].slice(0, -MAX_REPORTS)) state.reports.delete(oldest);
   redraw();
 }
 
 /**
- * What a note about the selected pin or node depends on. Whether a node can be stopped depends on its jobs, and on the
- * nodes that have its models.
- * @param {Data} data
- * @param {Details} details
+ * The nodes in service, other than `node`, that have a complete copy.
+ * @param {Model | undefined} model
+ * @param {string} node
  */
-function basisOf({ nodes }, { pin, jobs = [], models }) {
-  if (!models) return JSON.stringify([pin?.generation]);
-  const holders = new Set(models.models.flatMap(({ placements }) => placements.map((copy) => copy.node_id)));
-  const related = nodes.filter(
-    ({ node_id }) => node_id === state.selected?.node || holders.has(node_id) || models.next_page_token,
-  );
-  return JSON.stringify([
-    jobs.filter((job) => !job.finished_at).map((job) => job.job_id),
-    related.map((node) => [node.node_id, node.summary, node.staged_models]),
-  ]);
+export function otherHolders(model, node) {
+  const holders = new Set(model?.placements.filter((copy) => copy.state === "staged").map((copy) => copy.node_id));
+  const inService = (state.data?.nodes ?? []).filter(({ status, draining }) => status === "up" && !draining);
+  return inService.map(({ node_id }) => node_id).filter((id) => id !== node && holders.has(id));
 }
-
-/** The notes, while the facts are known to be those that they rest on. */
-export const currentNotes = () => (state.basis && !state.problem ? state.notes : []);
 
 /**
  * Consecutive edits of one filter, such as keystrokes, share an entry in the browser's history.
@@ -141,7 +127,7 @@ export function signOut(reason) {
   latestRefresh++;
   clearTimeout(timer);
   state.reports.clear();
-  Object.assign(state, { data: null, details: {}, notes: [], problem: "", needsToken: true, tokenError: reason });
+  Object.assign(state, { data: null, details: {}, note: undefined, problem: "", needsToken: true, tokenError: reason });
   redraw();
 }
 
@@ -158,6 +144,7 @@ async function loadDetails(consistency) {
     return model ? await loadModel(model, consistency) : {};
   } catch (cause) {
     const error = asApiError(cause);
+    if (error.status === 404 || error.code === "invalid_parameter") return { isMissing: true };
     return { ...(error.transient ? state.details : {}), error: error.message };
   }
 }
@@ -202,8 +189,7 @@ async function loadNode(node, consistency) {
  */
 async function loadModel(name, consistency) {
   const [model] = (await get("models", { ...name, consistency })).models;
-  if (model) return { model, ...(await loadSigners(model)) };
-  return { error: `This model does not exist${state.data?.caller.scope ? ", or is outside your token's scope" : ""}.` };
+  return model ? { model, ...(await loadSigners(model)) } : { isMissing: true };
 }
 
 /**
@@ -238,7 +224,8 @@ async function load(consistency) {
     loadDetails(consistency),
   ]);
   /** @type {Data} */
-  const data = { ...overview, caller, cluster, pins };
+  const data = { ...overview, caller, cluster, pins, running: [] };
+  data.running = data.jobs.filter((job) => !job.finished_at);
   if (filtered) Object.assign(data, { jobs: filtered.jobs, omits_jobs: Boolean(filtered.next_page_token) });
   return { data, details, problem: "" };
 }
@@ -287,13 +274,11 @@ export async function refresh() {
   } else {
     const { data, details, problem } = result;
     Object.assign(state, { data, details, problem, needsToken: false });
-    if (!problem) {
-      const basis = basisOf(data, details);
-      Object.assign(state, { liveAt: Date.now(), basis, notes: [basis, ""].includes(state.basis) ? state.notes : [] });
-    }
+    if (!problem) state.liveAt = Date.now();
     setMembers(data.cluster.members);
-    state.rates = [...state.rates.slice(1), data.nodes.reduce((sum, node) => sum + node.bytes_per_second, 0)];
   }
+  const rate = state.data?.nodes.reduce((sum, node) => sum + node.bytes_per_second, 0) ?? null;
+  state.rates = [...state.rates.slice(1), state.problem ? null : rate];
   // The response grows with the fleet, so poll a large one less often.
   if (!document.hidden) timer = setTimeout(refresh, Math.max(1000, 2 * (state.data?.nodes.length ?? 0)));
   redraw();

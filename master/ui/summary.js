@@ -1,6 +1,7 @@
 // The cards at the top: pins, masters, nodes, transfer rate and space.
 
-import { h, prose } from "./dom.js";
+import { h } from "./dom.js";
+import { prose } from "./messages.js";
 import { STATUSES, nodeStatus, spaceBar } from "./nodes.js";
 import { isDegraded, statusBadge } from "./pins.js";
 import { state } from "./state.js";
@@ -50,7 +51,7 @@ function pinHealth(pins) {
     element.prepend(`${number(group.length)} `);
     return element;
   });
-  const ready = pins.filter((pin) => pin.status === "ready" && !isDegraded(pin)).length;
+  const ready = pins.filter((pin) => pin.status === "ready" && !isDegraded(pin) && !pin.unconfirmed).length;
   const value = pins.length > 0 ? `${number(ready)} of ${number(pins.length)}` : "None";
   if (state.problem) return card("Pin health", "Unknown", "", h("div.row", {}, ...badges));
   return card("Pin health", value, pins.length > 0 ? "ready" : "", h("div.row", {}, ...badges));
@@ -67,8 +68,12 @@ export function summary({ cluster, nodes, pins, active_jobs }) {
   const up = nodes.filter((node) => node.status === "up");
   const free = up.reduce((sum, node) => sum + node.free_bytes, 0);
   const staged = up.reduce((sum, node) => sum + node.staged_bytes, 0);
-  const peak = Math.max(1, ...state.rates);
-  const history = h("div.history", {}, ...state.rates.map((rate) => h("span", { fill: rate / peak })));
+  const peak = Math.max(1, ...state.rates.map(Number));
+  const history = h(
+    "div.history",
+    {},
+    ...state.rates.map((rate) => (rate === null ? h("span.unknown") : h("span", { fill: rate / peak }))),
+  );
   return [
     pinHealth(pins),
     masters(cluster),

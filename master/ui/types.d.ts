@@ -45,13 +45,18 @@ interface NodeView {
   max_transfers?: number;
 }
 
+/** What an action reported, as far as it still holds. It is asked again at each redraw. */
+type Note = () => string[];
+
 interface DrainProgress {
+  node_id: string;
   jobs: string[];
   only_copies: ModelRef[];
   blocked?: { model_ref: ModelRef; reason: string }[];
 }
 
 interface Warning {
+  code?: string;
   detail: string;
 }
 
@@ -70,6 +75,23 @@ interface Placement {
   last_error?: string | null;
 }
 
+interface Copy extends Placement {
+  in_use?: boolean;
+  last_used_at?: string;
+  stopped?: boolean;
+  node_down?: boolean;
+  needed?: boolean;
+}
+
+interface JobCost {
+  duration_ms: number;
+  source_bytes: number | null;
+  peer_bytes: number | null;
+  cross_zone_bytes: number | null;
+  slowest_node: string | null;
+  slowest_node_ms: number | null;
+}
+
 interface JobBase {
   job_id: string;
   status: string;
@@ -77,6 +99,9 @@ interface JobBase {
   kind?: string;
   created_by?: string;
   source?: string;
+  source_file?: string;
+  read_only?: boolean;
+  cost?: JobCost;
   pin?: string;
   priority: number;
   last_error: string | null;
@@ -127,10 +152,12 @@ interface Hold {
 }
 
 interface Fit {
+  fits: boolean;
   nodes: number;
   fitting_nodes: number;
   short_nodes: { node_id: string; lacking_bytes: number }[];
-  evictions: unknown[];
+  unknown_nodes: string[];
+  evictions: { model_ref: ModelRef | null; total_size_bytes: number; nodes: string[] }[];
 }
 
 interface GridRow extends ModelBase {
@@ -140,8 +167,9 @@ interface GridRow extends ModelBase {
 interface Model extends ModelBase {
   root: string | null;
   source?: string;
+  source_file?: string;
   files: number;
-  placements: Placement[];
+  placements: Copy[];
 }
 
 interface ModelList {
@@ -160,6 +188,7 @@ interface Caller {
 /** What is loaded for the selected job, model, pin or node. */
 interface Details {
   error?: string;
+  isMissing?: boolean;
   job?: Job;
   /** The job's bytes by node in the last polls. */
   samples?: { at: number; bytes: Map<string, number> }[];
@@ -195,6 +224,8 @@ interface Data {
   models: GridRow[];
   matching_models: number;
   jobs: JobEntry[];
+  /** The newest unfinished jobs, whatever the filter. */
+  running: JobEntry[];
   active_jobs: number;
   omits_jobs: boolean;
   pins: PinDetails[];
@@ -250,7 +281,7 @@ interface PinDetails extends Pin {
   min_ready?: string;
   max_reloading?: string;
   reloads_stopped?: string;
-  unconfirmed?: object;
+  unconfirmed?: { links: { model_ref: ModelRef; nodes: string[] }[]; silent_nodes: string[] };
   good_version?: ModelRef;
   links_good_version?: boolean;
   engine_health?: {

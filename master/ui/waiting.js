@@ -1,7 +1,8 @@
 // Why placements are not finished.
 
-import { h, prose } from "./dom.js";
+import { h } from "./dom.js";
 import { toFragment } from "./links.js";
+import { prose } from "./messages.js";
 import { state } from "./state.js";
 import { badge, count, duration, link, row, some, table, words } from "./widgets.js";
 
@@ -65,7 +66,7 @@ export function waitGroups(waits) {
       reason,
       reasonBadge(reason),
       h("a", { href, title: "List only these nodes" }, count(group.length, "node")),
-      h("small.wrap", {}, ...explain(group)),
+      h("p.muted.wrap", {}, ...explain(group)),
     );
   });
   return h(

@@ -1,6 +1,7 @@
 // Formatting and the elements that several views share.
 
-import { h, prose } from "./dom.js";
+import { h } from "./dom.js";
+import { prose } from "./messages.js";
 import { fragmentFor, may, redraw, state } from "./state.js";
 
 /** @import {Child} from "./dom.js" */
@@ -16,7 +17,9 @@ const TONES = {
   suspected: "warn",
   draining: "warn",
   cordoned: "warn",
+  "node down": "warn",
   down: "bad",
+  revoked: "bad",
   failed: "bad",
 };
 
@@ -41,6 +44,12 @@ export function duration(seconds) {
   if (seconds < 90 * 60) return `${Math.round(seconds / 60)} min`;
   return seconds < 48 * 3600 ? `${Math.round(seconds / 3600)} h` : `${Math.round(seconds / 86_400)} d`;
 }
+
+/** @param {number} ms */
+export const took = (ms) => (ms < 10_000 ? `${(ms / 1000).toFixed(1)} s` : duration(ms / 1000));
+
+/** @param {{source?: string, source_file?: string}} origin A job or a model. */
+export const sourceText = ({ source, source_file = "" }) => source && source + source_file;
 
 /** @param {string} time RFC 3339. */
 export const ago = (time) => h("small", { title: time }, `${duration((Date.now() - Date.parse(time)) / 1000)} ago`);
@@ -144,19 +153,20 @@ export const bar = (label, fill, status) =>
 
 /**
  * A button that changes the cluster. It is absent if the token does not allow it, and disabled while the cluster cannot
- * be changed.
+ * carry it out.
  * @param {string} label
  * @param {() => void} onclick
  * @param {Parameters<typeof may>[0]} needs
  */
 export function action(label, onclick, needs = "change", style = "") {
-  const { problem } = state;
+  const lacksNode = needs === "download" && !state.data?.nodes.some(({ status }) => status === "up");
+  const problem = state.problem || (lacksNode ? "No node is up to read a source." : "");
   const attributes = { onclick, "data-key": label, disabled: Boolean(problem), title: problem || undefined };
   return may(needs) && h(`button.${style}`, attributes, label);
 }
 
-/** The heading of a column of actions, which is empty for the read role. */
-export const actionsHeading = () => (may("change") ? "Actions" : h("td"));
+/** The heading of a column of actions, which is left out while no row has one. */
+export const ACTIONS = "Actions";
 
 /**
  * @param {string} key
@@ -169,11 +179,15 @@ export const row = (key, ...cells) => h("tr", { "data-key": key }, ...cells.map(
  * @param {HTMLElement[]} rows
  */
 export function table(headings, rows) {
-  const cells = headings.map((heading) => (heading instanceof HTMLTableCellElement ? heading : h("th", {}, heading)));
+  const cells = headings.map((heading) => {
+    if (heading === ACTIONS && !rows.some((row) => row.querySelector("button"))) return h("td");
+    return heading instanceof HTMLTableCellElement ? heading : h("th", {}, heading);
+  });
   // A narrow screen has no headings, and plain values would mean nothing without them.
   for (const { children } of rows) {
     for (const [column, cell] of [...children].entries())
-      if (cell.firstChild instanceof Text) cell.setAttribute("data-label", cells[column].textContent ?? "");
+      if (cell.firstChild instanceof Text || (cell.textContent && cell.firstChild?.nodeName === "SMALL"))
+        cell.setAttribute("data-label", cells[column].textContent ?? "");
   }
   return h("table", {}, h("thead", {}, h("tr", {}, ...cells)), h("tbody", {}, ...rows));
 }
@@ -227,4 +241,4 @@ export function byUrgency(placements) {
 
 /** @param {Placement} placement */
 export const outcome = ({ last_error, local_path }) =>
-  last_error ? errorText(last_error) : h("small.wrap", {}, local_path);
+  last_error ? errorText(last_error) : h("p.muted.wrap", {}, local_path);
