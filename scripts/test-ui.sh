@@ -12,9 +12,9 @@ eslint --config $js/eslint.config.js master/ui $js/*.js
 tsc --project master/ui/jsconfig.json
 [ "${1:-}" != lint ] || exit 0
 
-scripts/setup.sh chromium fonts-inter
+scripts/setup.sh chromium fonts-inter haproxy
 . scripts/env.sh
 [ -n "${MOONCAKE_BIN:-}" ] || cargo build --quiet --workspace --bins --example simulated_nodes
 export MOONCAKE_BIN=${MOONCAKE_BIN:-$CARGO_TARGET_DIR/debug} SCREENSHOTS=$CARGO_TARGET_DIR/ui-screenshots
-CHROMIUM=$(command -v chromium) node --test-reporter=spec $js/ui.test.js
+CHROMIUM=$(command -v chromium) node --test --test-concurrency=1 --test-reporter=spec $js/ui*.test.js
 echo "screenshots: $SCREENSHOTS"

@@ -52,9 +52,10 @@ export class Cluster {
   env = {};
   #children = [];
   #secure;
+  #masterFlags;
 
-  /** `secure` turns on TLS and tokens. Everything stops when the test `t` ends. */
-  async start(t, { masters, secure }) {
+  /** `secure` turns on TLS and tokens, and `flags` are for the masters. Everything stops when the test `t` ends. */
+  async start(t, { masters, secure, flags = [] }) {
     const killAll = () => this.#children.forEach((child) => child.kill("SIGKILL"));
     process.on("exit", killAll);
     t.after(async () => {
@@ -62,6 +63,7 @@ export class Cluster {
       await fs.promises.rm(this.dir, { recursive: true, maxRetries: 10 });
     });
     this.#secure = secure;
+    this.#masterFlags = flags;
     fs.mkdirSync(`${this.dir}/sources`);
     for (let id = 1; id <= masters; id++) {
       const [rpc, http] = [await freeAddress(), await freeAddress()];
@@ -69,13 +71,7 @@ export class Cluster {
     }
     if (secure) {
       fs.writeFileSync(`${this.dir}/token`, this.token, { mode: 0o600 });
-      await this.ctl(
-        "certs",
-        "init",
-        `${this.dir}/tls`,
-        "--node=*",
-        ...this.masters.map(({ id }) => `--master=${id}=localhost`),
-      );
+      await this.ctl("certs", "init", `${this.dir}/tls`, ...this.masters.map(({ id }) => `--master=${id}=localhost`));
     }
     for (const master of this.masters) this.startMaster(master);
     await this.leader();
@@ -117,12 +113,51 @@ export class Cluster {
       ...this.#tls(`master-${master.id}`),
       ...(this.#secure && { "admin-token-file": `${this.dir}/token` }),
     };
-    master.process = this.spawn(binary("mooncake_master"), flags(options));
+    master.process = this.spawn(binary("mooncake_master"), [...flags(options), ...this.#masterFlags]);
+  }
+
+  /** Replaces the only master with one that is restored from the file `backup`. */
+  async restore(backup) {
+    const [master] = this.masters;
+    master.process.kill("SIGKILL");
+    await once(master.process, "close");
+    const dir = `${this.dir}/master-${master.id}`;
+    fs.rmSync(dir, { recursive: true });
+    const options = {
+      snapshot: backup,
+      "data-dir": dir,
+      "node-id": master.id,
+      "initial-cluster": `${master.id}=${master.rpc}/${master.http}`,
+    };
+    await promisify(execFile)(binary("mooncake_master"), ["restore", ...flags(options)]);
+    this.startMaster(master);
+    await this.leader();
+  }
+
+  /** Starts HAProxy with TLS before three masters, from the shipped file with the edits that it asks for. */
+  async addBalancer() {
+    const [tls, address] = [`${this.dir}/tls`, await freeAddress()];
+    await this.ctl("certs", "issue", tls, "--server=localhost");
+    const addresses = { 9000: address, 9001: await freeAddress() };
+    for (const [index, { http }] of this.masters.entries()) addresses[9003 + 10 * index] = http;
+    const config = fs
+      .readFileSync(new URL("../../deploy/haproxy.cfg", import.meta.url), "utf8")
+      .replace(/^( *)#TLS /gm, "$1")
+      .replace(/^.*#PLAIN$/gm, "")
+      .replaceAll("/etc/mooncake/tls", tls)
+      .replaceAll("balancer.crt", "server-localhost.crt")
+      .replace(/127\.0\.0\.1:(\d+)/g, (_, port) => addresses[port]);
+    fs.writeFileSync(`${this.dir}/haproxy.cfg`, config);
+    this.spawn("/usr/sbin/haproxy", ["-f", `${this.dir}/haproxy.cfg`]);
+    const url = `https://${address}`;
+    await eventually(() => this.ctl("nodes", `--endpoint=${url}`));
+    return { url };
   }
 
   async addNode(...args) {
     const name = `gpu-${this.nodes.length + 1}`;
     const node = { id: `${name}:50052`, root: `${this.dir}/${name}`, http: await freeAddress() };
+    if (this.#secure) await this.ctl("certs", "issue", `${this.dir}/tls`, `--node=${node.id}=127.0.0.1`);
     const options = {
       "node-id": node.id,
       root: node.root,
@@ -131,7 +166,7 @@ export class Cluster {
       masters: this.masters.map(({ rpc }) => rpc),
       "allow-source": `${this.dir}/sources`,
       transport: "tcp",
-      ...this.#tls("node"),
+      ...this.#tls(`node-${name}_50052`),
     };
     node.process = this.spawn(binary("mooncake_client"), [...flags(options), ...args]);
     this.nodes.push(node);

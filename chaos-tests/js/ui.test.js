@@ -1,83 +1,13 @@
 // Uses the embedded page in headless Chromium, against real masters and nodes.
 
-import axe from "axe-core";
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { generateKeyPairSync } from "node:crypto";
 import { existsSync, readFileSync, writeFileSync } from "node:fs";
 import { test } from "node:test";
-import { chromium } from "playwright-core";
-import { Cluster, DEADLINE_MS, binary, eventually } from "./cluster.js";
+import { MARKUP, button, inspect, link, open, rowOf, see } from "./browser.js";
+import { Cluster, binary, eventually } from "./cluster.js";
 import { commitOf, startHub } from "./mock-hub.js";
-
-const MARKUP = '<img src=x onerror="alert(1)">';
-
-/** Opens the page, and collects in `faults` what must never happen. */
-async function open(t, cluster, master, fragment = "") {
-  const browser = await chromium.launch({
-    executablePath: process.env.CHROMIUM,
-    args: ["--disable-gpu", "--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"],
-  });
-  t.after(() => browser.close());
-  // The browser does not know the test's certificate authority.
-  const page = await browser.newPage({ viewport: { width: 1280, height: 900 }, ignoreHTTPSErrors: true });
-  page.setDefaultTimeout(DEADLINE_MS);
-  const faults = [];
-  page.on("pageerror", (error) => faults.push(error.stack));
-  page.on("console", (message) => /Content.Security.Policy/i.test(message.text()) && faults.push(message.text()));
-  page.on(
-    "request",
-    (request) => cluster.masters.some(({ url }) => request.url().startsWith(url)) || faults.push(request.url()),
-  );
-  await page.goto(`${master.url}/ui${fragment}`);
-  page.on("load", () => faults.push("the page was reloaded"));
-  const region = (name) => page.getByRole("region", { name, exact: true });
-  const signIn = async (token) => {
-    await page.getByLabel("Token").fill(token);
-    await page.keyboard.press("Enter");
-  };
-  // Each step builds on the previous one, so the first failure ends the test.
-  const step = async (name, body) => {
-    console.log(`  ${name}`);
-    await body().catch(async (error) => {
-      await page.screenshot({ path: `${process.env.SCREENSHOTS}/failure.png`, fullPage: true });
-      throw error;
-    });
-    assert.deepEqual(faults, []);
-  };
-  return { page, faults, region, signIn, step, dialog: page.getByRole("dialog").last() };
-}
-
-const link = (scope, name) => scope.getByRole("link", { name }).first();
-const button = (scope, name) => scope.getByRole("button", { name, exact: true }).first();
-const see = (scope, text) => scope.getByText(text).filter({ visible: true }).first().waitFor();
-const rowOf = (scope, hasText) => scope.getByRole("row").filter({ hasText }).first();
-
-/** The controls and statuses that are cut off, or that only scrolling sideways reveals. */
-const outOfView = () =>
-  [...document.querySelectorAll("button, input, a, .badge, .cell, .error, .notice")]
-    .filter((element) => element.checkVisibility() && !element.closest(".id"))
-    .filter((element) => {
-      const limit = (element.closest(".scroll, dialog") ?? document.body).getBoundingClientRect().right;
-      return element.getBoundingClientRect().right > Math.min(limit, innerWidth) + 1;
-    })
-    .map((element) => element.outerHTML);
-
-/** Saves screenshots, and checks accessibility and that the view fits a phone. */
-async function inspect(page, name) {
-  await page.setViewportSize({ width: 390, height: 800 });
-  await page.screenshot({ path: `${process.env.SCREENSHOTS}/${name}-narrow.png`, fullPage: true });
-  assert.deepEqual(await page.evaluate(outOfView), []);
-  assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 390);
-  await page.setViewportSize({ width: 1280, height: 900 });
-  await page.screenshot({ path: `${process.env.SCREENSHOTS}/${name}.png`, fullPage: true });
-  await page.evaluate(`if (!window.axe) { ${axe.source} }`);
-  const { violations } = await page.evaluate('axe.run({ runOnly: ["wcag2a", "wcag2aa"] , preload: false })');
-  assert.deepEqual(
-    violations.map(({ nodes }) => `${nodes[0].html}: ${nodes[0].failureSummary}`),
-    [],
-  );
-}
 
 test("a cluster with TLS and tokens", async (t) => {
   const cluster = await new Cluster().start(t, { masters: 3, secure: true });
@@ -166,7 +96,7 @@ test("a cluster with TLS and tokens", async (t) => {
   });
 
   await step("failures and pins are shown, markup stays text, and updates keep the focus", async () => {
-    await button(region("Models"), "Verify").focus();
+    await link(region("Models"), "large").focus();
     await cluster.ctl("distribute", cluster.source("small", 3), "--all", "--seed=gpu-1:50052", `--model-id=${MARKUP}`);
     await cluster.ctl("pin", "create", "chat", cluster.source("pinned", 1), "--selector=pool=a");
     await see(rowOf(region("Pins"), "chat"), "2 / 2");
@@ -223,8 +153,12 @@ test("two teams: links, pins, reasons for waiting, nodes and scoped tokens", asy
   const token = (name, ...args) => cluster.ctl("token", "create", name, ...args);
   const ops = await token("ops", "--role=operate");
   const alice = await token("alice", "--role=operate", "--models=team-a/*", "--sources=hf://team-a/", "--expires=30d");
-  const { page, region, signIn, step, dialog } = await open(t, cluster, await cluster.leader(), "#node=gpu-1:50052");
-  const visit = (fragment) => page.evaluate((hash) => (location.hash = hash), fragment);
+  const { page, region, signIn, step, dialog, visit } = await open(
+    t,
+    cluster,
+    await cluster.leader(),
+    "#node=gpu-1:50052",
+  );
   const fragment = () => new URL(page.url()).hash;
   const close = () => button(dialog, "Close").click();
   const switchTo = async (secret) => {
@@ -459,21 +393,7 @@ test("stale verdicts go, forms keep their values, and actions can be undone", as
   cluster.env.HF_ENDPOINT = await startHub(t);
   for (let i = 0; i < 3; i++) await cluster.addNode("--allow-source=hf://", "--download-limit=2MiB/s");
   const master = await cluster.leader();
-  const { page, region, step, dialog } = await open(t, cluster, master);
-  const visit = (fragment) => page.evaluate((hash) => (location.hash = hash), fragment);
-  const confirm = async (name) => {
-    await button(dialog, name).click();
-    await button(dialog, name).click();
-    await page.locator("dialog form").waitFor({ state: "detached" });
-  };
-  const fill = async (values) => {
-    for (const [label, value] of Object.entries(values)) await dialog.getByLabel(label).fill(value);
-  };
-  const errorOf = (label) =>
-    dialog
-      .locator(".field")
-      .filter({ has: page.getByLabel(label) })
-      .getByRole("alert");
+  const { page, region, step, dialog, visit, fill, confirm, errorOf } = await open(t, cluster, master);
   const pin = async (name) => JSON.parse(await cluster.ctl("pin", "get", name, "--json"));
 
   await step("a drain's verdict goes when the other copy does, and the last copy is called that", async () => {
@@ -690,7 +610,7 @@ test("a stopped rollout is degraded, shows the good version, and can be resumed"
   await see(pin.locator(".badge.bad"), "degraded");
   await see(region("Pin health"), "0 of 1");
   await see(pin, "2 of 2 engines serving, 2 with another version");
-  assert.deepEqual(await pin.getByRole("button").allTextContents(), ["Roll back", "Resume"]);
+  assert.deepEqual(await pin.getByRole("button").allTextContents(), ["Roll back", "Resume", "Update"]);
   assert.equal(await page.locator("main img, #pins .good").count(), 0);
   const rows = await grid.locator("tbody tr > :first-child").allTextContents();
   assert.match(rows.join("|"), /^Pin chat\|.*step 2.*current\|.*step 1.*previous.*good\|Other models\|other/);
