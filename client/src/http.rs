@@ -341,6 +341,8 @@ async fn engine(State(http): State<Http>, Extension(caller): Extension<Caller>, 
     }
 }
 
+/// Lists the running transfers, not the queued ones. `?awaited=NAME` counts as waiting for that pin or model for a few
+/// seconds, and `?used=PATH` as a use of the version that has that path in the catalog.
 async fn transfers(State(http): State<Http>, Extension(caller): Extension<Caller>, uri: Uri) -> Response {
     let query = url::form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
     let parameter = |name: &str| {

@@ -85,6 +85,7 @@ pub(crate) fn run(
     signature
         .check(tree.files.iter().map(|file| (&*file.path, None)))
         .map_err(refused)?;
+    // Never use the digest cache here, because it trusts the files' metadata.
     let hashed = manifest::hash_files(&tree, None)?;
     signature
         .check(hashed.iter().map(|(file, digest)| (&*file.path, Some(*digest))))

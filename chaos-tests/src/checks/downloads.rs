@@ -9,6 +9,9 @@
 //! they leave open whether a fault overlapped an attempt, it is assumed that it did.
 //!
 //! The read counts are not checked if the log could not be read from its beginning.
+//!
+//! Also not counted: the downloads of disturbed models, which have their own sources, and requests for only a file's
+//! first byte, with which a node checks its access before it evicts anything.
 
 use super::{Evidence, Findings, replay::Attempt};
 use crate::history::{Concern, Event, Phase};

@@ -2,7 +2,8 @@
 //! nodes.
 //!
 //! Unlike [`super::staged`], this covers jobs that reuse an existing copy. Not checked: a copy whose deletion was
-//! committed before it could be read.
+//! committed before it could be read, and a source without checksums that changes between the first requests for two
+//! of its files.
 
 use super::{Evidence, Findings};
 use std::collections::BTreeSet;

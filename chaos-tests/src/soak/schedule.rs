@@ -1,4 +1,8 @@
 //! Derives the schedule of faults from a random seed.
+//!
+//! After every second step comes a sickness. During it, a new job must complete, every ready master must serve writes
+//! under one lasting leader, and no master may hold a write for 12 s. A blocked state machine freezes its master's
+//! request threads, so only the job is checked then.
 
 use crate::{
     nemesis::{Filter, Nemesis, Patient, Sickness, Who},

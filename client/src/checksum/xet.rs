@@ -2,6 +2,9 @@
 //!
 //! The file is cut into content-defined chunks. Their hashes are the leaves of a tree, whose shape depends on the hashes too.
 //! Hugging Face's own crates would add their network client and runtime to ours.
+//!
+//! How the hub lists Xet-only files, and commit and blob ids of 64 digits, follows the code of `huggingface_hub` 2.10.
+//! That is tested against mocks and `hf_xet`, not against the real hub.
 
 use std::fmt::Write;
 

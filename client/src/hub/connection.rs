@@ -40,8 +40,10 @@ const KEEPALIVE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 /// Substrings of the user agents that are known to accept interim responses. Python's own client sends no user agent.
 const PATIENT_AGENTS: [&str; 4] = ["hf_hub/", "python", "curl/", "llama-cpp"];
 /// `huggingface_hub` 0.x uses `http.client`, which accepts 100 interim responses. A redirect restarts its count.
+/// Its limit on redirects ends the wait after almost 4 hours.
 const LEGACY_KEEPALIVES: usize = 90;
 /// How long a Node.js client is kept waiting. It rejects interim responses, and waits 300 s for a final one.
+/// It is then redirected, and its limit on redirects ends the wait after about 90 minutes.
 const FETCH_WAIT: Duration = Duration::from_secs(280);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 

@@ -9,6 +9,9 @@
 //! Guaranteed: a missing, failing or removed device costs at most one connection, and the next one uses TCP. Registered
 //! memory stays within its limit, and one connection within [`Rdma::granted_bytes_per_peer`]. Not guaranteed: that a peer
 //! which responds to pings reads the blocks it requested; its connection is closed after [`super::block_time`].
+//!
+//! A block that fails its digest ends the RDMA connection. A device may be at fault, so a peer is penalized only for
+//! corrupt blocks over TCP.
 
 mod accept;
 mod dial;

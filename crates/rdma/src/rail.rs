@@ -1,4 +1,11 @@
 //! Rails: the pairs of ports, one on each node, that a connection stripes its blocks over. No I/O.
+//!
+//! The connecting node offers up to [`MAX_RAILS`] ports at a time, and the serving node pairs them one to one with its
+//! own. It prefers pairs that have worked or share a subnet, and then matches link speeds. Each block takes the rail with
+//! the fewest outstanding blocks relative to its speed. A connection needs one queue pair per rail, because there are no
+//! shared receive queues or dynamically connected transports.
+//!
+//! Striping has run only on soft-RoCE under kernel 6.1, and its effect on throughput is unmeasured.
 
 use crate::choice::{Endpoint, Gid, GidKind};
 use std::cmp::Reverse;

@@ -1,4 +1,8 @@
 //! Slabs: buffers that are registered for RDMA. Each has its own pages, one purpose, and separate keys for each device.
+//!
+//! A slab stays registered with every device that has used it, and the kernel counts each registration against the
+//! locked-memory limit. Slabs use ordinary pages, so at 512 MiB a NIC holds 128 to 2,048 keys and translations for
+//! 131,072 pages. The effect of huge pages and of relaxed ordering on throughput is unmeasured.
 
 use crate::{
     device::{Device, DeviceError},

@@ -1,5 +1,5 @@
 //! An engine's turns (permissions to reload) under `--max-reloading`, and the verdict on each (rules 1 and 3 in
-//! `docs/rollouts.md`). The caller supplies the observations and the time.
+//! `docs/reference/reloads.md#turns`). The caller supplies the observations and the time.
 //!
 //! A report has no field for the verdict. A failed turn sets `has_failed`, and an abandoned one has its ticket in
 //! `unused_ticket`.

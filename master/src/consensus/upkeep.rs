@@ -1,5 +1,7 @@
 //! The leader's cluster maintenance: completes a membership change that its predecessor left unfinished, raises the
 //! cluster version when every master supports and allows a newer one, and gives the cluster its identity.
+//!
+//! A master that holds the cluster version reports that in its response to each probe.
 
 use std::sync::Arc;
 use std::time::Duration;

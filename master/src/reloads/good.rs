@@ -1,4 +1,4 @@
-//! Decides which version is a pin's good version (rule 6 in `docs/rollouts.md`).
+//! Decides which version is a pin's good version (rule 6 in `docs/reference/reloads.md#turns`).
 //!
 //! When versions come faster than engines reload, no rollout ever finishes. So the pin keeps one **candidate**, even
 //! after it has switched to a later version, until most engines are healthy with the candidate or a later version.

@@ -1,4 +1,4 @@
-//! The leader's part of the rollout rules (`docs/rollouts.md`), as a function without a clock or I/O.
+//! The leader's part of the rollout rules (`docs/reference/reloads.md#turns`), as a function without a clock or I/O.
 //!
 //! The leader infers nothing about an engine. It counts the open turns (permissions to reload), and acts on the
 //! verdicts that `follow` reports.
@@ -157,8 +157,8 @@ impl<'a> Observed<'a> {
         (counted, limit.clamp(1, MAX_TURNS))
     }
 
-    /// Closes the turns that have ended (rule 2 in `docs/rollouts.md`). An engine whose turn closes after its verdict
-    /// is watched from then on.
+    /// Closes the turns that have ended (rule 2 in `docs/reference/reloads.md#turns`). An engine whose turn closes
+    /// after its verdict is watched from then on.
     fn close_turns(&self, next: &mut Reloads) {
         for mut slot in take(&mut next.slots) {
             let (id, node) = (holder(&slot), (self.node)(&slot.node));
@@ -195,8 +195,8 @@ impl<'a> Observed<'a> {
         }
     }
 
-    /// Watches the engines that have reloaded until their version is the good one (rule 3 in `docs/rollouts.md`).
-    /// `is_over` says that no engine wants or holds a turn.
+    /// Watches the engines that have reloaded until their version is the good one (rule 3 in
+    /// `docs/reference/reloads.md#turns`). `is_over` says that no engine wants or holds a turn.
     fn watch(&self, next: &mut Reloads, is_over: bool) {
         let has_ended = is_over && next.good.as_ref() == Some(self.current);
         let holders = BTreeSet::from_iter(turns(next).map(holder));
@@ -212,8 +212,8 @@ impl<'a> Observed<'a> {
         }
     }
 
-    /// Records an engine's failure, and stops the rollout for it (rule 4 in `docs/rollouts.md`). `was_available` says
-    /// whether the engine was available before its reload.
+    /// Records an engine's failure, and stops the rollout for it (rule 4 in `docs/reference/reloads.md#turns`).
+    /// `was_available` says whether the engine was available before its reload.
     fn heed_verdict(&self, next: &mut Reloads, id: &EngineId, report: &EngineReport, was_available: bool) {
         let stops = was_available && next.good.as_ref() != Some(self.current);
         if !report.has_failed || !self.wants(report) || !(stops || report.failed_loads >= MAX_FAILED_LOADS) {
@@ -246,7 +246,7 @@ impl<'a> Observed<'a> {
         }
     }
 
-    /// Grants slots to waiting engines, within the limit (rules 2 and 5 in `docs/rollouts.md`).
+    /// Grants slots to waiting engines, within the limit (rules 2 and 5 in `docs/reference/reloads.md#turns`).
     fn grant(&self, next: &mut Reloads, queue: &Queue) {
         let (mut counted, limit) = self.count(next);
         let mut asking = Vec::from_iter(self.asking(next).filter(|_| next.failure.is_none()));

@@ -10,7 +10,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long a pair of ports is skipped after it failed.
+/// How long a pair of ports is skipped after it failed, so that a dead port does not delay each connection. Meanwhile a
+/// second connection tries other pairs, which finds the rails of hosts that are cabled in different orders.
 pub(super) const FAILURE_LIFETIME: Duration = Duration::from_secs(5 * 60);
 /// How long a pair of ports that worked stays preferred without being used.
 const SUCCESS_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);

@@ -1,6 +1,20 @@
 //! Checks the invariants of rollouts to engines. A turn is one engine's permitted reload, identified by a ticket. The
 //! engines' own reports show what happened in each turn, and the committed log shows the order of the grants and of the
-//! operator's actions. The rules are numbered as in `docs/rollouts.md`.
+//! operator's actions. The rules are numbered as in `docs/reference/reloads.md#turns`.
+//!
+//! # Exemptions
+//! - `reload_limit` does not count a turn from before a resume, a return to the good version or its node's removal. Nor
+//!   does it count an engine that vanished before the log showed its load, or whose `follow` stopped with an unused
+//!   ticket.
+//! - An engine that has passed counts again while it is down, except in the first [`REPORT_DELAY`], after either node
+//!   lost its session, or after a moment without an open turn.
+//! - A load counts until it is overdue, even if its turn was closed, unless the log did not show it as begun before any
+//!   switch, or either node lost its session.
+//! - First loads, and an unavailable engine's return to the good version, are not limited.
+//! - `rollout_stops` exempts the good version, and a failure that is no longer reported or was followed by a resume, a
+//!   switch or the removal of the engine's node. A failure outside a closed turn also has the exemptions of an engine
+//!   that has passed.
+//! - `good_version` exempts a stop that the operator has lifted.
 
 use crate::{interpose::now, network::Host, node, timeline};
 use mooncake_proto::{

@@ -43,6 +43,7 @@ pub static FLEET: LazyLock<Mutex<Fleet>> = LazyLock::new(|| Mutex::new(Fleet::ne
 
 pub struct Fleet {
     engines: Vec<Engine>,
+    /// The pin's `--max-reloading`: one or two engines. Percentages are not simulated.
     limit: usize,
     history: History,
     /// Fault injection has ended, so engines no longer stop or fail health checks at random.
@@ -407,6 +408,7 @@ impl Fleet {
     }
 
     /// Describes why the operator's last version is not yet on every healthy engine, or returns `None` if it is.
+    /// Engines whose load hangs for ever, or that fail every reload, are exempt.
     pub fn straggler(&self) -> Option<String> {
         let Some(last) = &self.last else {
             return Some("the operator cannot set a version".into());
