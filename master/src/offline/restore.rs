@@ -54,12 +54,12 @@ pub(super) fn run(flags: &RestoreFlags, resources: Resources) -> Result<String, 
     let tokens = match state.distrust_tokens() {
         0 => String::new(),
         count => format!(
-            "  tokens          {count} stored, and some may have been revoked since the backup. They open nothing until an admin\n\
+            "  tokens          {count} stored, and some may have been revoked since the backup. They do not work until an admin\n\
              \x20                 runs `mooncakectl token confirm`, with a token from --admin-token-file\n"
         ),
     };
     let keys = format!(
-        "  revoked keys    {} stored. Repeat `mooncakectl certs revoke` for each key that was revoked after the backup\n",
+        "  revoked keys    {} stored. Repeat `mooncakectl certs revoke FINGERPRINT` for each key that was revoked after the backup\n",
         state.revoked_key_count()
     );
     let is_guarded = sabotage::is_broken("trust_restored_pins") || state.distrust_pins();
