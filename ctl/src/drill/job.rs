@@ -14,10 +14,9 @@ use crate::{
 use mooncake_proto::{
     MAX_ACQUISITIONS,
     api::{
-        DRILL_MODEL_ID, DeleteModel, JobDetails, JobPreview, JobStatus, ManifestJob, NodeEntry, NodeStatus,
-        ProblemCode, PushRequest, SourceJob,
+        DRILL_MODEL_ID, DeleteModel, JobDetails, JobPreview, JobStatus, ManifestJob, ManifestSpec, NodeEntry,
+        NodeStatus, ProblemCode, PushRequest, SourceJob,
     },
-    digest::Digest,
     ids::{JobId, NodeId},
     labels::Location,
 };
@@ -28,7 +27,7 @@ use std::{
     time::{Duration, Instant},
 };
 use tempfile::TempDir;
-use tokio::time::sleep;
+use tokio::{task::spawn_blocking, time::sleep};
 
 const FILES: [&str; 2] = ["before.bin", "during.bin"];
 const FILE_BYTES: usize = 4 << 20;
@@ -61,6 +60,18 @@ fn parse_source(text: &str) -> std::io::Result<String> {
         true => Ok(text.into()),
         false => Ok(std::path::absolute(text)?.to_string_lossy().into()),
     }
+}
+
+/// Writes a model that no node has yet and that does not compress, and returns its directory and manifest.
+fn write_model(name: &ModelArgs) -> Result<(TempDir, ManifestSpec), Failure> {
+    let dir = tempfile::tempdir().map_err(Failure::usage)?;
+    let mut content = vec![0; FILE_BYTES];
+    for file in FILES {
+        aws_lc_rs::rand::fill(&mut content).map_err(Failure::usage)?;
+        std::fs::write(dir.path().join(file), &content).map_err(Failure::usage)?;
+    }
+    let manifest = manifest::create(dir.path(), name, &FilterArgs::default())?;
+    Ok((dir, manifest))
 }
 
 /// Creates and removes the drill's jobs.
@@ -176,21 +187,14 @@ impl<'a> Jobs<'a> {
     }
 
     async fn plan_upload(&self, id: String, name: &ModelArgs) -> Result<Plan, Failure> {
-        let dir = tempfile::tempdir().map_err(Failure::usage)?;
-        // Generate content that no node has yet, and that does not compress.
-        let mut digest = Digest::sha256(id.as_bytes());
-        for file in FILES {
-            let mut content = Vec::with_capacity(FILE_BYTES);
-            while content.len() < FILE_BYTES {
-                digest = Digest::sha256(digest.as_bytes());
-                content.extend(digest.as_bytes());
-            }
-            std::fs::write(dir.path().join(file), content).map_err(Failure::usage)?;
-        }
+        // The drill's requests run on this thread, and a pause of theirs would count against the cluster.
+        let name = name.clone();
+        let written = spawn_blocking(move || write_model(&name)).await;
+        let (dir, manifest) = written.map_err(Failure::usage)??;
         let mut push = PushRequest::default();
         let size_bytes = (FILES.len() * FILE_BYTES) as u64;
         (push.target_nodes, push.dry_run) = (self.seed_candidates(size_bytes).await?, true);
-        push.manifest = manifest::create(dir.path(), name, &FilterArgs::default())?;
+        push.manifest = manifest;
         push.count = push.target_nodes.is_none().then_some(1);
         let files = Files::take(&mut push.manifest);
         let preview: JobPreview = self.api.create_push(&push).await?;
