@@ -1,6 +1,6 @@
 //! Builds API responses from the state and from the reports that the leader keeps in memory.
 
-use crate::{RefName, state::State, types::*};
+use crate::{Pin, RefName, state::State, types::*};
 use mooncake_proto::{
     MAX_ACQUISITIONS,
     api::*,
@@ -9,7 +9,7 @@ use mooncake_proto::{
     names::{hub_commit, label, typed_name},
     time::rfc3339,
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// What nodes have reported to the leader, beyond the state. It is advisory. Followers use `()`, which reports nothing.
 pub trait Live {
@@ -271,7 +271,7 @@ impl State {
     /// It has the placements on the nodes that `shows` accepts.
     pub fn model_view(&self, model: &ModelRef, shows: impl Fn(&NodeId) -> bool) -> Option<ModelView> {
         let version = self.model_version(model)?;
-        let in_jobs = BTreeSet::from_iter(self.live_jobs_of(model).flat_map(|(_, job)| job.nodes()));
+        let pins = Vec::from_iter(self.pins_of(model));
         Some(ModelView {
             model_ref: model.clone(),
             label: self.label(model),
@@ -288,7 +288,7 @@ impl State {
                 .placements
                 .iter()
                 .filter(|(node, _)| shows(node))
-                .map(|(node, p)| self.copy_view(model, node, p, in_jobs.contains(node)))
+                .map(|(node, p)| self.copy_view(model, &pins, node, p))
                 .collect(),
             created_at: self.data.models[model].created_ms.map(rfc3339),
             source: None,
@@ -297,18 +297,16 @@ impl State {
         })
     }
 
-    /// A copy on a node that is down is shown as failed, as it is in a job.
+    /// A copy on a node that is down is shown as failed, as it is in a job. `pins` are those that have the model.
     fn copy_view(
         &self,
         model: &ModelRef,
+        pins: &[(&String, &Pin)],
         id: &NodeId,
         placement: &Placement,
-        is_in_job: bool,
     ) -> ModelPlacementView {
-        let is_pinned = || {
-            self.pins_of(model)
-                .any(|(name, pin)| self.keeps_on(name, pin, id))
-        };
+        let is_in_job = self.live_job_for(model, id).is_some();
+        let is_pinned = || pins.iter().any(|(name, pin)| self.keeps_on(name, pin, id));
         let mut view = ModelPlacementView {
             node_id: id.clone(),
             state: placement.state,
