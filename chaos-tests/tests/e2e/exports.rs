@@ -192,8 +192,15 @@ async fn pin_export_warns_of_pushed_pins_and_fails_while_an_update_is_held() -> 
         fleet.ok(&format!("{command} --all --watch")).await?;
     }
     let (apply, warnings) = export(&fleet).await?;
+    assert_eq!(warnings.matches("warning: pin ").count(), 1, "{warnings}");
     assert!(warnings.contains("warning: pin pushed"), "{warnings}");
     assert!(fleet.ok("pin export --json").await?.contains("pin://pushed"));
+    // A pin from before cluster version 22 is exported with its revision as the lock.
+    let file = fleet.cluster.dir().join("bare.yaml");
+    let entry = format!("{{name: bare, source: 'file://{a}', revision: v1, lock: v1, all: true}}");
+    fs::write(&file, format!("pins: [{entry}]"))?;
+    let apply_bare = format!("apply -f {}", file.display());
+    fleet.fails(&apply_bare, 2, "the lock v1 is only a name").await?;
     fs::remove_dir_all(a)?;
     assert_eq!(fleet.ok(&apply).await?.matches(" unchanged\n").count(), 4);
 
