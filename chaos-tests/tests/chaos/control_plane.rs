@@ -10,7 +10,12 @@ use std::{collections::BTreeSet, fs, time::Duration};
 use tokio::{io::AsyncWriteExt as _, net::TcpListener};
 
 const JOBS: usize = 200;
-const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/control_plane.py");
+
+fn example_path() -> Result<String> {
+    Ok(fs::canonicalize("../examples/control_plane.py")?
+        .display()
+        .to_string())
+}
 
 #[tokio::test]
 async fn example_control_plane_neither_loses_nor_duplicates_a_job() -> Result<()> {
@@ -23,7 +28,7 @@ async fn example_control_plane_neither_loses_nor_duplicates_a_job() -> Result<()
     fs::create_dir(&directory)?;
     let source = bed.serve(&directory).await?.url.clone();
     let mut args = vec![
-        EXAMPLE.into(),
+        example_path()?,
         bed.url().into(),
         bed.dir().join("jobs.db").display().to_string(),
     ];
@@ -89,7 +94,7 @@ async fn example_control_plane_moves_off_a_frozen_master_behind_any_balancer() -
     let file = |name| dir.path().join(name).display().to_string();
     fs::write(file("job.json"), "{}")?;
     let url = format!("http://{}", listener.local_addr()?);
-    let args = vec![EXAMPLE.into(), url, file("jobs.db"), file("job.json")];
+    let args = vec![example_path()?, url, file("jobs.db"), file("job.json")];
     let mut example = Process::new(dir.path(), "control-plane", "python3".into(), args);
     example.set_env("no_proxy", "*");
     example.start()?;
