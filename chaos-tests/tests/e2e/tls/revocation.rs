@@ -212,7 +212,10 @@ async fn returning_node_gets_the_revocation_list_first_and_keeps_it_across_a_res
 
     fleet.cluster.masters[0].kill();
     let said = fleet.restore(&backup).await?;
-    assert!(said.contains("Repeat `mooncakectl certs revoke`"), "{said}");
+    assert!(
+        said.contains("Repeat `mooncakectl certs revoke FINGERPRINT`"),
+        "{said}"
+    );
     fleet.start_masters().await?;
     for node in ["n0:1", "n1:1", "n2:1"] {
         fleet.prints("certs", node).await?;
