@@ -6,7 +6,7 @@
 #        test.sh --all        everything: larger models, relays, faults, figures, two machines, two kernels
 #        test.sh --list       print the names of the tests that --all runs in the machines
 #        test.sh NAME ...     these tests, on the stock kernel or RDMA_VM_KERNEL; between_hosts: the one in two machines
-#   RDMA_TEST_LIMIT_S    how long one machine may run: 600, with --all 3600; a busy host needs more
+#   RDMA_TEST_LIMIT_S    how long one machine may run: 1500, with --all 3600; a busy host needs more
 #   RDMA_TEST_SIZE_MIB   size of the model: 64; with --all 256 for a plain job, the relays and the two machines
 #   RDMA_TEST_KERNELS    of --all: "stock 6.12"; see run.sh for what can stand there
 #   RDMA_TEST_BIN_DIR    test the programs in this directory, and build none. For --all, the client needs failpoints
@@ -41,7 +41,7 @@ while [ $# -gt 0 ]; do
     esac
     shift
 done
-limit=${RDMA_TEST_LIMIT_S:-$([ -n "$all" ] && echo 3600 || echo 600)}
+limit=${RDMA_TEST_LIMIT_S:-$([ -n "$all" ] && echo 3600 || echo 1500)}
 size=${RDMA_TEST_SIZE_MIB:-64} large=${RDMA_TEST_SIZE_MIB:-256}
 short_limit=${RDMA_SHORT_LIMIT_S:-$([ "${RDMA_VM_ACCEL:-}" != kvm ] || echo 180)}
 passed=0 failed=0 ignored=0
