@@ -101,21 +101,19 @@ export const get = (path, query) => request("GET", `${path}?${new URLSearchParam
 /** @type {(path: string, body: object) => Promise<any>} */
 export const post = (path, body) => write("POST", path, body);
 
-/** @type {(path: string, precondition: () => Promise<unknown>) => Promise<any>} */
-export const remove = (path, precondition) => write("DELETE", path, undefined, precondition);
+/** @type {(path: string) => Promise<any>} */
+export const remove = (path) => write("DELETE", path);
 
 /**
  * Retries through a leader change, so the request must be idempotent.
  * @param {string} method
  * @param {string} path
  * @param {object} [body]
- * @param {() => Promise<unknown>} [precondition] Runs before each attempt, and prevents it by throwing.
  */
-async function write(method, path, body, precondition) {
+async function write(method, path, body) {
   const deadline = Date.now() + LISTING_TIMEOUT_MS;
   for (let attempt = 0; ;) {
     try {
-      await precondition?.();
       return await request(method, path, body);
     } catch (error) {
       if (asApiError(error).stillListing && Date.now() < deadline) continue;

@@ -54,9 +54,11 @@ export function deletePin(pin) {
     h("p.notice.warn", {}, "An engine that loads the pin's path cannot start afterwards."),
   ];
   openForm({ title: `Delete pin ${name}?`, button: "Delete pin", destructive: true, content }, async () => {
-    await remove(`pins/${name}`, () => unchanged(pin)).catch((error) => {
+    await remove(`pins/${name}?if_generation=${pin.generation}`).catch((error) => {
+      const { code } = asApiError(error);
+      if (code === "pin_conflict") throw new Error(CHANGED, { cause: error });
       // An earlier attempt may have succeeded without a response.
-      if (asApiError(error).code !== "pin_not_found") throw error;
+      if (code !== "pin_not_found") throw error;
     });
     return { show: null };
   });

@@ -503,7 +503,7 @@ async fn set_use(
 #[utoipa::path(
     delete, path = "/api/v1/pins/{name}", operation_id = "delete_pin",
     params(("name" = String, Path), ("owner" = Option<String>, Query, description = "Only if the pin has this owner"),
-        ("if_generation" = Option<u64>, Query, description = "With `owner`: only if it has this generation")),
+        ("if_generation" = Option<u64>, Query, description = "Only if the pin has this generation")),
     responses((status = 200, description = "The pin as it was", body = PinView))
 )]
 async fn delete(
@@ -512,10 +512,8 @@ async fn delete(
     Segment(name): Segment,
     params: Params,
 ) -> Result<Response, ApiError> {
-    match params.get("owner") {
-        Some(_) => params.only(&["owner", "if_generation"])?,
-        None => params.none()?,
-    }
+    params.only(&["owner", "if_generation"])?;
+    let generation = params.number("if_generation")?;
     let state = ctx.consensus.state();
     let pin = find(&state, &access, &name)?;
     access.acts_on(&pin.current.content.model);
@@ -527,17 +525,17 @@ async fn delete(
         ));
     }
     let deleted = view(&state, &access, &name, pin);
-    let mut owned = None;
-    if let Some(owner) = params.get("owner") {
-        check_owner(&state, &name, Some(owner))?;
-        owned = Some((
-            owner.to_owned(),
-            params.number("if_generation")?.unwrap_or(deleted.generation),
-        ));
+    let owner = params.get("owner");
+    if owner.is_some() {
+        check_owner(&state, &name, owner)?;
+    }
+    if generation.is_some_and(|generation| generation != deleted.generation) {
+        return Err(changed(&name));
     }
     let command = Mutation::DeletePin {
         name: name.clone(),
-        owned,
+        owned: owner.map(|owner| (owner.to_owned(), deleted.generation)),
+        generation: generation.filter(|_| state.has_guards()),
     }
     .at(ctx.now_ms());
     if !commit(&ctx, &access, &name, command).await? {

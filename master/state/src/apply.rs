@@ -258,7 +258,11 @@ impl Apply<'_> {
                 generation,
                 model,
             } => done(self.switch_pin(name, *generation, model)),
-            DeletePin { name, owned } => done(self.delete_pin(name, owned.as_ref())),
+            DeletePin {
+                name,
+                owned,
+                generation,
+            } => done(self.delete_pin(name, owned.as_ref(), *generation)),
             TransferPin { name, team } => self.transfer_pin(name, team.as_ref()),
             PlacePin {
                 name,

@@ -186,6 +186,8 @@ variants! {
             default {
                 /// The owner and the generation that the pin must have. If set, its versions count as superseded.
                 2 => owned: Option<(String, u64)>,
+                /// The generation that the pin must have, whoever owns it. `None` before cluster version 23.
+                3 => generation: Option<u64>,
             }
         }
         /// Gives a pin to a team, or to none.

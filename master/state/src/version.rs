@@ -13,7 +13,7 @@ pub const MIN_CLUSTER_VERSION: u32 = 22;
 pub(crate) const SAFE_DEFAULTS_CLUSTER_VERSION: u32 = 22;
 /// The cluster version from which every master serves HTTP/2, a restored pin waits for a confirmation, only listed
 /// placeholders count as no checksum, nodes decide about pruned copies, jobs record their traffic, listings are remembered, a
-/// hub's commits may have 64 digits, and keys can be revoked.
+/// hub's commits may have 64 digits, keys can be revoked, and deleting any pin can require its generation.
 pub const GUARDS_CLUSTER_VERSION: u32 = 23;
 /// The newest cluster version that this build can run under.
 pub const SUPPORTED_CLUSTER_VERSION: u32 = GUARDS_CLUSTER_VERSION;
@@ -41,7 +41,8 @@ impl State {
         self.cluster_version() >= GUARDS_CLUSTER_VERSION
     }
 
-    /// Whether entries may prune models, drain several nodes, record and revoke keys, and carry listings and traffic.
+    /// Whether entries may prune models, drain several nodes, record and revoke keys, and carry listings, traffic and a
+    /// deleted pin's generation.
     pub fn has_guards(&self) -> bool {
         self.cluster_version() >= GUARDS_CLUSTER_VERSION
     }

@@ -47,6 +47,7 @@ impl<'a> Trouble<'a> {
         sim.commit(Mutation::DeletePin {
             name: PIN.into(),
             owned: None,
+            generation: None,
         });
         sim.broken.clear();
         for id in &nodes {

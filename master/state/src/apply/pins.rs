@@ -194,7 +194,12 @@ impl Apply<'_> {
         Ok(())
     }
 
-    pub(super) fn delete_pin(&mut self, name: &str, owned: Option<&(String, u64)>) -> Result<(), Reply> {
+    pub(super) fn delete_pin(
+        &mut self,
+        name: &str,
+        owned: Option<&(String, u64)>,
+        generation: Option<u64>,
+    ) -> Result<(), Reply> {
         let old = self.state.data.pins.get(name).cloned().ok_or(Reply::NotFound)?;
         match owned {
             Some((owner, generation)) => {
@@ -205,6 +210,9 @@ impl Apply<'_> {
             // again.
             None if self.is_foreign(name) => return Err(Reply::NotFound),
             None => {}
+        }
+        if let Some(generation) = generation {
+            self.state.pin_at(name, generation)?;
         }
         let heir = self.state.name_heir(name, &old.pin);
         if self.state.is_frozen(name, &old.pin) {

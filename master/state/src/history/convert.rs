@@ -87,7 +87,7 @@ fn policy(change: PolicyChange) -> Mutation {
         PolicyChange::PutPin { name, generation, settings, content } => {
             put_pin(PinChange::new(name, generation, settings), content, None, None)
         }
-        PolicyChange::DeletePin { name } => Mutation::DeletePin { name, owned: None },
+        PolicyChange::DeletePin { name } => Mutation::DeletePin { name, owned: None, generation: None },
         PolicyChange::ChoosePinNodes { name, generation, nodes } => {
             Mutation::PlacePin { name, generation, chosen: nodes, released: None }
         }
@@ -129,7 +129,7 @@ fn metadata(change: MetadataChange) -> Result<Mutation, Reply> {
             naming.into_iter().try_fold(mutation, named)?
         }
         MetadataChange::DeleteOwnedPin { owner, name, generation } => {
-            Mutation::DeletePin { name, owned: Some((owner, generation)) }
+            Mutation::DeletePin { name, owned: Some((owner, generation)), generation: None }
         }
     }))
 }

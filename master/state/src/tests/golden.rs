@@ -9,6 +9,7 @@ mod causes;
 mod jobs;
 mod keys;
 mod metadata;
+mod pin_deletion;
 mod placement;
 mod policy;
 mod rebuild;

@@ -44,7 +44,8 @@ fn the_versions_of_a_deleted_pin_stay_protected() {
         update(sim, 1);
         assert!(sim.commit(Mutation::DeletePin {
             name: "chat".into(),
-            owned: None
+            owned: None,
+            generation: None
         }));
         assert_eq!(put(sim, &model("m", 1), nodes), JobStatus::Failed);
     });
@@ -350,6 +351,7 @@ fn old_versions_are_released_by_clearing_keep_last_copy_not_by_deleting_the_pin(
             Mutation::DeletePin {
                 name: "chat".into(),
                 owned: None,
+                generation: None,
             }
             .at(sim.now_ms),
         );

@@ -394,7 +394,8 @@ fn main_resolves_to_the_remaining_pins_version_after_a_canary_pin_is_deleted() {
         assert_eq!(sim.main_on(node, "chat").unwrap().0, "r2");
         assert!(sim.commit(Mutation::DeletePin {
             name: "canary".into(),
-            owned: None
+            owned: None,
+            generation: None
         }));
         assert_eq!(sim.main_on(node, "chat").unwrap().0, "r1");
     });

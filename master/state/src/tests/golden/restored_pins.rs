@@ -20,14 +20,13 @@ fn confirm_pin_log_entry_matches_its_golden_file() {
     assert_eq!(log::Entry::decode(&read_file(&name)), Ok(entry));
 }
 
-#[test]
-fn restore_marks_pins_as_unconfirmed_only_from_cluster_version_23() {
-    let mut state = state();
-    let commit = |state: &mut State, entry: log::Entry| {
-        let reply = state.apply_entry(400, entry).reply;
-        assert!(!reply.is_refusal(), "{reply:?}");
-    };
-    commit(&mut state, Mutation::SetClusterVersion { version: 22 }.at(1_000));
+pub(super) fn commit(state: &mut State, entry: log::Entry) {
+    let reply = state.apply_entry(400, entry).reply;
+    assert!(!reply.is_refusal(), "{reply:?}");
+}
+
+/// Creates the pin `chat` and returns its generation.
+pub(super) fn create_pin(state: &mut State) -> u64 {
     let content = crate::PinContent {
         model: model(),
         manifest: state.model_version(&model()).unwrap().manifest,
@@ -44,7 +43,15 @@ fn restore_marks_pins_as_unconfirmed_only_from_cluster_version_23() {
         content: Some(content),
         ..log::PinChange::new("chat".into(), 0, settings)
     });
-    commit(&mut state, Mutation::PutPin { change }.at(1_000));
+    commit(state, Mutation::PutPin { change }.at(1_000));
+    state.pin("chat").unwrap().generation
+}
+
+#[test]
+fn restore_marks_pins_as_unconfirmed_only_from_cluster_version_23() {
+    let mut state = state();
+    commit(&mut state, Mutation::SetClusterVersion { version: 22 }.at(1_000));
+    create_pin(&mut state);
     let held = state.encode_snapshot();
     assert!(!state.distrust_pins());
     assert_eq!(state.encode_snapshot(), held);
