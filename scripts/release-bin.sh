@@ -19,5 +19,6 @@ tree=$mooncake_cache/release-$release
 mkdir -p "$tree"
 git -C "$repo" archive "$release" | tar -x -C "$tree"
 cd "$tree"
+unset MOONCAKE_COMMIT
 RUSTC_WORKSPACE_WRAPPER=$repo/scripts/rustc.sh cargo build --locked --workspace --target-dir target --bin mooncake_master --bin mooncake_client --bin mooncakectl >&2
 echo "$tree/target/debug"

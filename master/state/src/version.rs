@@ -25,6 +25,9 @@ impl Entry {
             Mutation::SetClusterVersion { .. } => 1,
             Mutation::ConfirmPin { .. }
             | Mutation::PruneModels { .. }
+            | Mutation::DeletePin {
+                generation: Some(_), ..
+            }
             | Mutation::DrainNodes { .. }
             | Mutation::SetNodeKey { .. }
             | Mutation::SetMasterKey { .. }

@@ -206,8 +206,7 @@ impl Apply<'_> {
                 self.check_owner(name, owner)?;
                 self.state.pin_at(name, *generation)?;
             }
-            // Without a generation, the pin may have been replaced since the request was authorized, so check access
-            // again.
+            // The pin may have been replaced since the request was authorized, so check access again.
             None if self.is_foreign(name) => return Err(Reply::NotFound),
             None => {}
         }
