@@ -3,7 +3,7 @@
 # Usage: [MOONCAKE_BIN=DIR] scripts/test-docker.sh
 #   MOONCAKE_BIN   a directory with the programs to package [default: the portable release build, which needs x86-64]
 # Debian's packages stand in for the two base images.
-set -euo pipefail
+set -Eeuo pipefail
 [ -z "${MOONCAKE_BIN:-}" ] || MOONCAKE_BIN=$(realpath -- "$MOONCAKE_BIN")
 cd "$(dirname "$0")/.."
 . scripts/env.sh
