@@ -38,7 +38,7 @@ cat /dev/null "${logs[@]}" >>"$work/all.log"
 "$work/replay-new" <"$work/all.log" >"$work/new.txt"
 wait $!
 if ! cmp "$work/old.txt" "$work/new.txt"; then
-    diff "$work/old.txt" "$work/new.txt" | head -n 4
+    diff "$work/old.txt" "$work/new.txt" | head -n 4 || true
     echo "the state machines diverge. The line numbers are those of $work/all.log" >&2
     exit 1
 fi

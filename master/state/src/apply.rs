@@ -350,6 +350,14 @@ impl Apply<'_> {
         }
         if current < crate::version::GUARDS_CLUSTER_VERSION && self.state.has_guards() {
             self.allow_long_commits();
+            // Before this cluster version, only jobs showed that a model was requested again. Jobs expire, so copy that
+            // time into the model's record.
+            for model in Vec::from_iter(self.state.models_after(None).cloned()) {
+                let requested_ms = self.state.requested_ms(&model);
+                if requested_ms != self.state.data.models[&model].created_ms {
+                    self.model_record(&model).requested_ms = requested_ms;
+                }
+            }
         }
         if current < version.min(crate::version::GUARDS_CLUSTER_VERSION) && self.state.has_safe_defaults() {
             for model in Vec::from_iter(self.state.wanted_models().cloned()) {
@@ -358,14 +366,6 @@ impl Apply<'_> {
                     .manifest(&self.state.data.models[&model].version.manifest)
                 {
                     self.note_unknown_digests(&model, &manifest);
-                }
-            }
-            // Before this cluster version, only jobs showed that a model was requested again. Jobs expire, so copy that
-            // time into the model's record.
-            for model in Vec::from_iter(self.state.models_after(None).cloned()) {
-                let requested_ms = self.state.requested_ms(&model);
-                if requested_ms != self.state.data.models[&model].created_ms {
-                    self.model_record(&model).requested_ms = requested_ms;
                 }
             }
         }

@@ -140,6 +140,18 @@ fn state_time(version: &crate::ModelVersion) -> u64 {
     version.placements[&node()].not_before_ms
 }
 
+/// Masters of 0.7.0 apply the same entry, and know no such field.
+#[test]
+fn upgrade_to_cluster_version_22_records_no_request_time() {
+    let mut state = state();
+    let reply = state
+        .apply_entry(400, Mutation::SetClusterVersion { version: 22 }.at(1_000))
+        .reply;
+    assert!(!reply.is_refusal(), "{reply:?}");
+    assert!(state.requested_ms(&model()).is_some());
+    assert_eq!(state.data.models[&model()].requested_ms, None);
+}
+
 #[test]
 fn upgrade_to_cluster_version_23_records_a_models_request_time_from_its_existing_job() {
     let mut state = state();
