@@ -142,7 +142,7 @@ def test_runbook(boot: Boot, sandbox: Sandbox, kind: str) -> None:
     start_master(m5, 5)
     book.run("Replace a master", desk)
     # The balancer accepts the new master's certificate.
-    balancer.restart(ca, [m5])
+    balancer.restart(ca, [m5] * 3)
     assert voters().keys() == {1, 4, 5}
     balancer.restart(ca, [m1, m4, m5])
 
