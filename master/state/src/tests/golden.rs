@@ -358,6 +358,12 @@ fn check_file(name: &str, encoded: &[u8]) {
     assert_eq!(hex(encoded), golden, "the encoding of {name} changed");
 }
 
+/// Applies an entry that must not be refused.
+fn commit(state: &mut State, entry: log::Entry) {
+    let reply = state.apply_entry(400, entry).reply;
+    assert!(!reply.is_refusal(), "{reply:?}");
+}
+
 fn read_file(name: &str) -> Vec<u8> {
     unhex(&std::fs::read_to_string(directory().join(name)).unwrap())
 }

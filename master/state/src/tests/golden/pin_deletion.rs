@@ -1,9 +1,6 @@
 //! The deletion of a pin at a given generation, which cluster version 23 introduces.
 
-use super::{
-    restored_pins::{commit, create_pin},
-    *,
-};
+use super::{restored_pins::create_pin, *};
 use log::Mutation;
 
 fn deletion(generation: u64) -> log::Entry {

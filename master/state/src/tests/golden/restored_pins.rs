@@ -20,11 +20,6 @@ fn confirm_pin_log_entry_matches_its_golden_file() {
     assert_eq!(log::Entry::decode(&read_file(&name)), Ok(entry));
 }
 
-pub(super) fn commit(state: &mut State, entry: log::Entry) {
-    let reply = state.apply_entry(400, entry).reply;
-    assert!(!reply.is_refusal(), "{reply:?}");
-}
-
 /// Creates the pin `chat` and returns its generation.
 pub(super) fn create_pin(state: &mut State) -> u64 {
     let content = crate::PinContent {

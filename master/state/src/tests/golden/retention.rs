@@ -93,10 +93,6 @@ fn retention_log_entries_match_their_golden_files() {
 #[test]
 fn prune_is_refused_if_the_model_was_requested_after_the_cutoff_time() {
     let (mut state, id) = (state(), JobId("listed".into()));
-    let commit = |state: &mut State, entry: log::Entry| {
-        let reply = state.apply_entry(400, entry).reply;
-        assert!(!reply.is_refusal(), "{reply:?}");
-    };
     commit(&mut state, Mutation::SetClusterVersion { version: 23 }.at(1_000));
     let entry = listed_request(&state);
     commit(&mut state, entry);
@@ -144,10 +140,7 @@ fn state_time(version: &crate::ModelVersion) -> u64 {
 #[test]
 fn upgrade_to_cluster_version_22_records_no_request_time() {
     let mut state = state();
-    let reply = state
-        .apply_entry(400, Mutation::SetClusterVersion { version: 22 }.at(1_000))
-        .reply;
-    assert!(!reply.is_refusal(), "{reply:?}");
+    commit(&mut state, Mutation::SetClusterVersion { version: 22 }.at(1_000));
     assert!(state.requested_ms(&model()).is_some());
     assert_eq!(state.data.models[&model()].requested_ms, None);
 }
@@ -164,8 +157,7 @@ fn upgrade_to_cluster_version_23_records_a_models_request_time_from_its_existing
         Mutation::CreateJob { request: job },
         Mutation::SetClusterVersion { version: 23 },
     ] {
-        let reply = state.apply_entry(400, mutation.at(1_000)).reply;
-        assert!(!reply.is_refusal(), "{reply:?}");
+        commit(&mut state, mutation.at(1_000));
     }
     let created_ms = state.job(&JobId("rollback".into())).unwrap().created_ms();
     assert_eq!(state.data.models[&model()].requested_ms, Some(created_ms));
