@@ -34,8 +34,8 @@ fn revoke(number: usize) -> Mutation {
 
 fn apply(state: &mut State, mutations: impl IntoIterator<Item = Mutation>) {
     for mutation in mutations {
-        let reply = state.apply_entry(400, mutation.at(state.time_ms() + 1)).reply;
-        assert!(!reply.is_refusal(), "{reply:?}");
+        let entry = mutation.at(state.time_ms() + 1);
+        commit(state, entry);
     }
 }
 

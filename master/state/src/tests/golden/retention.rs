@@ -186,8 +186,7 @@ fn hub_revision_of_64_digits_counts_as_a_commit_after_the_upgrade_to_cluster_ver
         (entry, long.to_string()),
         (raise(23), commit),
     ] {
-        let reply = state.apply_entry(400, entry).reply;
-        assert!(!reply.is_refusal(), "{reply:?}");
+        super::commit(&mut state, entry);
         assert_eq!(state.commit_of(&long).1, target);
     }
     assert_eq!(state.requested_names(&long), ["main"]);

@@ -46,8 +46,8 @@ fn snapshot_of_a_job_with_a_paused_source_matches_its_golden_file() {
     let mut state = state();
     let (id, now_ms) = (JobId("paused".into()), state.time_ms());
     let mut commit = |mutation: &dyn Fn(&State) -> Mutation| {
-        let reply = state.apply_entry(400, mutation(&state).at(now_ms)).reply;
-        assert!(!reply.is_refusal(), "{reply:?}");
+        let entry = mutation(&state).at(now_ms);
+        super::commit(&mut state, entry);
     };
     commit(&|_| Mutation::SetClusterVersion { version: 20 });
     commit(&|state| {
