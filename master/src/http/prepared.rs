@@ -36,7 +36,7 @@ impl Kind {
 /// A request extension that the forwarding middleware prepares for the handler.
 #[derive(Clone, Debug)]
 pub(super) struct Prepared {
-    /// The request's body. It is ignored unless the route takes one.
+    /// The request's body, which is empty for a read or a cancellation.
     pub body: HeldBody,
     /// The job id to use if the body has none.
     pub generated_job_id: JobId,

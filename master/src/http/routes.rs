@@ -3,6 +3,7 @@
 use super::{
     auth::{Rule, guard},
     forward::{Forwarding, to_leader},
+    json::refuse_fields,
     openapi::Document,
     params::check_declared,
     prepared::Kind,
@@ -11,7 +12,7 @@ use crate::context::MasterContext;
 use axum::{
     Router,
     extract::State,
-    middleware::{from_fn_with_state, map_request_with_state},
+    middleware::{from_fn_with_state, map_request, map_request_with_state},
     routing::MethodRouter,
 };
 use std::sync::Arc;
@@ -44,10 +45,11 @@ impl Routes {
     /// Adds a route that requires a token and is forwarded to the leader.
     pub fn leader(&mut self, rule: impl Into<Rule>, kind: Kind, route: Route) {
         let forward = from_fn_with_state((self.forwarding.clone(), kind), to_leader);
-        self.guarded(
-            rule.into(),
-            checked(route).map(|handler| handler.route_layer(forward)),
-        );
+        let route = match kind.is_read() || declares_body(&route) {
+            true => checked(route),
+            false => route.map(|handler| handler.route_layer(map_request(refuse_fields))),
+        };
+        self.guarded(rule.into(), route.map(|handler| handler.route_layer(forward)));
     }
 
     /// Adds a route that requires a token and is served by the master that receives it.
@@ -90,6 +92,11 @@ impl Routes {
     fn mount(&mut self, path: &str, handler: MethodRouter<Arc<MasterContext>>) {
         self.router = std::mem::take(&mut self.router).route(path, handler);
     }
+}
+
+fn declares_body(route: &Route) -> bool {
+    let mut posts = route.1.paths.values().filter_map(|item| item.post.as_ref());
+    posts.any(|post| post.request_body.is_some())
 }
 
 /// Makes a `GET` route refuse the query parameters that it does not declare.

@@ -643,3 +643,28 @@ async fn manifest_with_a_million_chunks_is_accepted_and_one_over_the_limit_is_re
     );
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn write_that_declares_no_body_refuses_one_with_fields() -> Result<()> {
+    let cluster = TestCluster::start(3).await?;
+    let follower = cluster.a_follower().await?;
+    for (method, path) in [
+        (Method::DELETE, "/api/v1/pins/chat"),
+        (Method::DELETE, "/api/v1/nodes/n:1"),
+        (Method::DELETE, "/api/v1/tokens/ci"),
+        (Method::POST, "/api/v1/nodes/n:1/drain"),
+    ] {
+        for (body, status) in [
+            (r#"{"if_generation": 1}"#, 400),
+            (r#"{"dry_run": true}"#, 400),
+            ("dry_run=true", 400),
+            ("", 404),
+            ("{}\n", 404),
+            ("null", 404),
+        ] {
+            let answer = cluster.send(follower, method.clone(), path, &[], body).await?;
+            assert_eq!(answer.status, status, "{path} with {body}: {}", answer.text);
+        }
+    }
+    Ok(())
+}
