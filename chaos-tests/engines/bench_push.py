@@ -1,4 +1,4 @@
-"""Measures `mooncakectl push`. scripts/bench-push.sh runs it, and docs/results.md has the method."""
+"""Measures `mooncakectl push`. scripts/bench-push.sh runs it."""
 
 import json
 import os
