@@ -524,12 +524,28 @@ def engine_with_a_pin(chart: Installation) -> None:
 
 
 def replace_authority(chart: Installation) -> None:
-    pods = chart.cluster.ready("master") + chart.cluster.ready("client")
-    old = chart.secret("mooncake-generated-ca", "ca.crt")
+    def node_keys() -> list[str]:
+        """The keys of the connected nodes. The command fails while the masters' files differ."""
+        script = """mooncakectl certs list --json || echo '{"processes": []}'"""
+        listed = run("kubectl", "exec", "mooncake-master-0", "--", "sh", "-c", script)
+        processes = json.loads(listed)["processes"]
+        return [p["key"] for p in processes if not p["process"].startswith("master ")]
+
+    masters = chart.cluster.ready("master")
+    old_authority = chart.secret("mooncake-generated-ca", "ca.crt")
+    (old_key,) = set(node_keys())
     run("kubectl", "delete", "secret", "mooncake-generated-ca")
     chart.cluster.until(
-        "the new authority",
-        lambda: all(pod.exec("cat", "/etc/mooncake/tls/ca.crt") != old for pod in pods),
+        "the masters' new authority",
+        lambda: all(
+            pod.exec("cat", "/etc/mooncake/tls/ca.crt") != old_authority
+            for pod in masters
+        ),
+    )
+    # A node that gets its files before the leader loses its session, and a selector then leaves it out.
+    chart.cluster.until(
+        "the nodes' new sessions",
+        lambda: sum(key != old_key for key in node_keys()) == len(NODES),
     )
     distribute(chart, "after-rotation")
 

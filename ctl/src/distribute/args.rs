@@ -32,7 +32,7 @@ pub(crate) struct DistributeArgs {
     /// Target every node that is up, and neither draining nor cordoned
     #[arg(long, conflicts_with_all = ["to", "count"])]
     pub all: bool,
-    /// Target the nodes that have all of these labels
+    /// Like --all, but only the nodes that have all of these labels
     #[arg(long, short = 'l', value_name = "KEY=VALUE,...", value_delimiter = ',', value_parser = parse_label, conflicts_with = "to")]
     pub selector: Vec<(String, String)>,
     /// Target this many of the matching nodes
