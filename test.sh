@@ -2,17 +2,17 @@
 # Runs the project's checks and ends with one summary. Exits with code 0 only if all of them passed.
 #
 # Usage: ./test.sh            the tests that need only rustup, on Debian or Ubuntu
-#        ./test.sh ci         the rest of CI: lints, and the tests that need root, other servers or downloads
+#        ./test.sh ci         the rest of CI: lints, and the faster tests that need root, other servers or downloads
 #        ./test.sh long       the slow suites
-#        ./test.sh NAME ...   the named steps or tiers; `tests` stands for `core simulation testbed e2e chaos`
+#        ./test.sh NAME ...   the named steps or tiers; `tests` stands for `core simulation testbed e2e chaos e2e-slow chaos-slow`
 #        TESTS=REGEX ./test.sh e2e    only the matching tests of a step that nextest runs
 set -euo pipefail
 unset CDPATH
 cd "$(dirname "$0")"
 
 default=(fmt core)
-ci=(clippy shellcheck lint deny testbed crash sabotage simulation tiers simulator e2e chaos quickstart readme rdma)
-long=(workflows load wide rdma-all engines ui monitoring openapi deploy docker kubernetes portable upgrade replay fuzz year)
+ci=(clippy shellcheck lint deny testbed crash simulation e2e chaos quickstart readme)
+long=(workflows e2e-slow chaos-slow sabotage tools tiers simulator load wide rdma engines ui monitoring openapi deploy docker kubernetes portable upgrade replay fuzz year)
 is_step() { [[ " ${default[*]} ${ci[*]} ${long[*]} " == *" $1 "* ]]; }
 only=()
 for name in "${@:-default}"; do
@@ -20,7 +20,7 @@ for name in "${@:-default}"; do
     default) only+=("${default[@]}") ;;
     ci) only+=("${ci[@]}") ;;
     long) only+=("${long[@]}") ;;
-    tests) only+=(core simulation testbed e2e chaos) ;;
+    tests) only+=(core simulation testbed e2e chaos e2e-slow chaos-slow) ;;
     *)
         only+=("$name")
         is_step "$name" && continue
@@ -111,7 +111,8 @@ optimized="${mooncake_test_build[*]} --bin=mooncake_master --bin=mooncake_client
 built() {
     scripts/build.sh "${mooncake_test_build[@]}" "${tools[@]}" && MOONCAKE_BIN=$bin MOONCAKE_PROGRAMS_ARE_BUILT=1 "$@"
 }
-tools=(--bin=mooncake_kubernetes --example=rdma_probe)
+tools=()
+! is_selected rdma || tools+=(--example=rdma_probe)
 ! is_selected simulator || tools+=(--bin=simulate)
 ! is_selected wide || tools+=(--bin=wide)
 ! is_selected ui || tools+=(--example=simulated_nodes)
@@ -122,8 +123,11 @@ declare -A targets=(
     [simulation]="--lib --example=simulate_broadcast --run-ignored=only"
     [crash]="$optimized --test=store_crash"
     [sabotage]="$optimized --test=sabotage"
-    [chaos]="$optimized --test=chaos --test=tools"
+    [tools]="$optimized --test=tools"
+    [chaos]="$optimized --test=chaos"
     [e2e]="$optimized --test=e2e"
+    [chaos-slow]="$optimized --test=chaos --run-ignored=only"
+    [e2e-slow]="$optimized --test=e2e --run-ignored=only"
     [load]="$optimized --test=e2e"
 )
 
@@ -144,7 +148,7 @@ year() {
         --config=.cargo/optimized.toml --config=profile.dev.package.mooncake-{master,state}.opt-level=2 "$@"
 }
 
-years() { MOONCAKE_SEED=${MOONCAKE_SEED:-2,3,4} year && MOONCAKE_YEAR=full year; }
+years() { MOONCAKE_SEED=${MOONCAKE_SEED:-1,2,3,4} year && MOONCAKE_YEAR=full year --no-capture a_fleet_runs_for_a_year; }
 
 # One seed runs twice, to show that it is deterministic.
 simulator() { "$bin/simulate" --seeds 1..6 && "$bin/simulate" --seeds 7 --twice; }
@@ -167,24 +171,24 @@ step shellcheck shellcheck -x scripts/test-{deploy,docker,engines,monitoring,ope
     deploy/{build-portable.sh,package.sh,quickstart*.sh,wheel.sh,compose/init.sh,tests/node.sh,debian/p*}
 step lint scripts/lint.sh
 step deny cargo deny --locked check licenses sources
-step sabotage built nextest sabotage
 collect crash
-profiles=()
+step e2e built nextest e2e $((3 * cores))
+step chaos built nextest chaos $((cores + 1))
+step quickstart built scripts/test-quickstart.sh
+step readme built scripts/test-manual.py "$bin"
+collect simulation
+step workflows actionlint
+step e2e-slow built nextest e2e-slow $((3 * cores))
+step chaos-slow built nextest chaos-slow $((cores + 1))
+step sabotage built nextest sabotage
+step tools built nextest tools $((cores + 1))
+profiles=("--workspace --profile=year --lib --run-ignored=only")
 for profile in "${!targets[@]}"; do profiles+=("--workspace --profile=$profile ${targets[$profile]}"); done
 step tiers scripts/test-tiers.sh --tests "${profiles[@]}"
 step simulator built simulator
-step e2e built nextest e2e $((3 * cores))
-step chaos built nextest chaos $((cores + 1))
-# In virtual machines; where this host cannot run any it says so, loudly.
-start rdma built env RDMA_TEST_BIN_DIR="$bin" nice crates/rdma/vm/test.sh
-step quickstart built scripts/test-quickstart.sh
-step readme built scripts/test-manual.py "$bin"
-collect rdma
-collect simulation
-step workflows actionlint
 step load built nextest load
 step wide built "$bin/wide" --shard 512MiB
-step rdma-all built env RDMA_TEST_BIN_DIR="$bin" RDMA_TEST_KERNELS="${RDMA_TEST_KERNELS:-stock}" crates/rdma/vm/test.sh --all
+step rdma built env RDMA_TEST_BIN_DIR="$bin" RDMA_TEST_KERNELS="${RDMA_TEST_KERNELS:-stock}" crates/rdma/vm/test.sh --all
 ! is_selected year || year --no-run || true
 start year when_idle years
 step engines built scripts/test-engines.sh "$bin"

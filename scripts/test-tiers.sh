@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Checks that each test function in the sources runs in exactly one step of test.sh, and each RDMA test in `rdma-all`.
+# Checks that each test function in the sources runs in exactly one step of test.sh, and each RDMA test in `rdma`.
 # Usage: scripts/test-tiers.sh ARGUMENTS...    (for each step, what it passes to `cargo nextest run`)
 set -euo pipefail
 cd "$(dirname "$0")/.."

@@ -18,6 +18,7 @@ fn example_path() -> Result<String> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn example_control_plane_neither_loses_nor_duplicates_a_job() -> Result<()> {
     let mut bed = Testbed::start(TestbedOptions {
         clients: 2,

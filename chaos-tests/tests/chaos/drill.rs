@@ -64,11 +64,13 @@ async fn passes(kind: BalancerKind) -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn failover_drill_passes_behind_haproxy() -> Result<()> {
     passes(BalancerKind::HaProxy).await
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn failover_drill_passes_behind_nginx() -> Result<()> {
     passes(BalancerKind::Nginx).await
 }
@@ -80,6 +82,7 @@ async fn failures(bed: &mut Testbed, nemesis: Option<Nemesis>, flags: &str) -> R
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn drill_fails_if_the_balancer_waits_for_a_frozen_master_or_has_one_backend() -> Result<()> {
     let mut bed = start(BalancerKind::HaProxy).await?;
     let freeze = Some(Nemesis::Freeze(Who::Leader));
@@ -123,6 +126,7 @@ async fn drill_fails_if_the_balancer_waits_for_a_frozen_master_or_has_one_backen
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn drill_fails_if_nodes_cannot_reach_a_master_or_a_killed_master_is_not_restarted() -> Result<()> {
     let mut bed = start(BalancerKind::HaProxy).await?;
     bed.network.cut_both(&client_host(0), &client_host(1))?;
@@ -152,6 +156,7 @@ async fn drill_fails_if_nodes_cannot_reach_a_master_or_a_killed_master_is_not_re
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn drill_verdict_is_incomplete_without_a_source_that_the_nodes_may_read() -> Result<()> {
     let options = TestbedOptions {
         clients: 2,

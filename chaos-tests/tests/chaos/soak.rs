@@ -8,6 +8,7 @@ use mooncake_testbed::{
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn a_short_soak_breaks_nothing() -> Result<()> {
     let out = tempfile::tempdir()?;
     let options = RoundOptions {

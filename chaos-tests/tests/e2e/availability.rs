@@ -60,6 +60,7 @@ async fn drain_keeps_a_pins_symlink_until_a_replacement_node_in_the_same_pool_ha
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_leaves_without_waiting_for_another_nodes_transfer() -> Result<()> {
     let mut fleet = Fleet::start(&["", "", SLOW]).await?;
     let v1 = Version::create(&fleet.sources, "m@v1", &[("weights.bin", 160 << 20)])?;

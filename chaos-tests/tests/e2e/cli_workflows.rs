@@ -72,6 +72,7 @@ async fn prune_deletes_only_unlisted_pins_without_an_owner() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn dry_run_of_a_pin_file_fails_if_its_pins_would_exceed_the_clusters_pin_limit() -> Result<()> {
     let fleet = Fleet::start(&[""]).await?;
     let version = fleet.version("m@r1")?;
@@ -217,6 +218,7 @@ async fn stalled_source_is_reported_by_wait_on_a_peer_and_by_pin_get_after_the_d
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn hashing_a_large_directory_suggests_a_file_url_if_a_node_can_read_it() -> Result<()> {
     let fleet = Fleet::start(&[""]).await?;
     let (readable, elsewhere) = (fleet.sources.join("m"), tempfile::tempdir()?);

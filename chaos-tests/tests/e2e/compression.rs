@@ -192,6 +192,7 @@ async fn a_damaged_base_at_either_end_costs_no_attempt_and_is_repaired() -> Resu
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_base_that_vanishes_in_mid_transfer_means_a_full_transfer() -> Result<()> {
     let (fleet, mut weights) = (
         Fleet::start(&["", "--download-limit=2MiB/s"]).await?,

@@ -67,6 +67,7 @@ async fn concurrent_evictions_leave_exactly_one_copy() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn old_versions_of_a_pin_make_space_for_its_updates() -> Result<()> {
     let fleet = Fleet::start(&[EVICTS_FOURTH; 3]).await?;
     let mut previous = fleet.pin("create --all", "m@v0", &[0, 1, 2]).await?;

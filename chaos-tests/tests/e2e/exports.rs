@@ -99,6 +99,7 @@ fn random_settings(rng: &mut StdRng) -> String {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn export_and_apply_give_the_same_pins_after_random_options_and_updates() -> Result<()> {
     let seed = std::env::var("SEED").map_or(Ok(rand::random()), |seed| seed.parse())?;
     eprintln!("SEED={seed}");

@@ -130,6 +130,7 @@ async fn full_disk_fails_one_target_and_spares_the_others() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_evicts_although_its_disk_has_no_byte_left() -> Result<()> {
     let small = Tmpfs::mount("32m")?;
     let mut fleet = crate::fleet::Fleet::prepare(with_small_disk(&small)).await?;

@@ -149,6 +149,7 @@ async fn follows_switches_failures_and_restarts(kind: &str) -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn follow_keeps_sglang_in_step_with_its_pin_across_failed_loads_and_engine_restarts() -> Result<()> {
     follows_switches_failures_and_restarts("sglang").await
 }
@@ -227,6 +228,7 @@ async fn loaded_version_is_kept_after_it_leaves_the_pin_and_follow_is_killed() -
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn vllm_is_unpaused_after_a_refused_reload_and_after_follow_is_terminated_or_killed() -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS]).await?;
     let v1 = fleet.first_version("--keep=5").await?;

@@ -41,6 +41,7 @@ async fn commonly_guessed_cli_commands_work_or_suggest_the_correct_command() -> 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_name_of_a_version_works_in_commands_that_read() -> Result<()> {
     let fleet = Fleet::start(&[""]).await?;
     let old = fleet.pin("create --all", "m@10000", &[0]).await?;

@@ -119,6 +119,7 @@ async fn stage(cluster: &mut Cluster, model: &Model) -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn transformers_loads_from_the_endpoint_and_the_cache() -> Result<()> {
     let source = install(&[
         "snapshot",
@@ -343,6 +344,7 @@ async fn symlinks_and_hub_main_ref_track_the_pinned_version_and_are_removed_on_d
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn tokens_protect_both_node_ports_even_without_masters() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let model = Model::create(dir.path(), "m", &[("w", 1000)])?;
@@ -450,6 +452,7 @@ async fn a_newer_subset_does_not_replace_the_whole_commit_as_main() -> Result<()
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_model_without_checksums_passes_hf_cache_verify_and_is_a_source_for_another_cluster() -> Result<()>
 {
     let dir = tempfile::tempdir()?;

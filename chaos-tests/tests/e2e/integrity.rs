@@ -170,6 +170,7 @@ async fn one_verification_repairs_many_rotten_shards() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn rot_under_the_page_cache_is_found_and_remembered_on_a_full_disk() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let disk = Disk::create(dir.path(), "disk", 32 * MIB)?;
@@ -249,6 +250,7 @@ async fn a_slow_reread_delays_neither_other_models_nor_the_hub_port_nor_a_size_c
 /// Imitates a terabyte model under the default limits: each pass over its bytes takes longer than any timeout that
 /// applies to it.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_download_a_resume_a_check_and_a_repair_outlast_their_timeouts() -> Result<()> {
     let mut fleet = Fleet::launch(1, "--no-progress-s=4", &["", ""]).await?;
     let version = Version::create(&fleet.sources, "m@1", &[(WEIGHTS, 11 * MIB)])?;

@@ -86,6 +86,7 @@ async fn follower_whose_disk_was_rolled_back_exits_and_doctor_reports_the_cause(
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn pin_symlinks_survive_loss_of_all_masters_and_the_rebuilt_cluster_repairs_and_deletes() -> Result<()>
 {
     let mut fleet = Fleet::launch(1, crate::fleet::SHORT_GRACE, &["", "", ""]).await?;

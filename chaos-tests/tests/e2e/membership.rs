@@ -11,6 +11,7 @@ async fn node_ids(fleet: &Fleet) -> Result<Vec<Value>> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn job_retry_evaluates_its_node_selector_against_the_current_nodes() -> Result<()> {
     let pool = "--label=pool=a";
     let mut fleet = Fleet::start(&[pool, pool, ""]).await?;

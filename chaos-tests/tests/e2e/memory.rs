@@ -8,6 +8,7 @@ use serde_json::json;
 const BUDGET_BYTES: u64 = 128 << 20;
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn node_stays_within_its_memory_budget_for_a_model_ten_times_as_large() -> Result<()> {
     let dir = tempfile::tempdir()?;
     std::fs::File::create(dir.path().join("sparse.bin"))?.set_len(10 * BUDGET_BYTES)?;
@@ -46,6 +47,7 @@ fn anonymous_mib(process: &Process) -> Result<u64> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn manifest_object_ids_stay_out_of_node_memory_and_raft_snapshots_do_not_double_them() -> Result<()> {
     const VERSIONS: u64 = 8;
     const IDS: u64 = 20_000;

@@ -186,6 +186,7 @@ async fn pin_update_does_not_wait_for_a_dead_node_and_rollback_transfers_no_data
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_full_node_evicts_nothing_pinned_and_holds_back_the_switch() -> Result<()> {
     let mut fleet = Fleet::start(&[]).await?;
     fleet
@@ -245,6 +246,7 @@ async fn pin_with_a_count_replaces_a_node_that_stays_down() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_hundred_settled_pins_write_no_log_entries() -> Result<()> {
     let mut fleet = Fleet::start(&[]).await?;
     let pin = |i| json!({"name": format!("p{i}"), "source": fleet.0.model.directory, "include": ["*.json"], "revision": format!("r{}", i % 10), "all": true});
@@ -267,6 +269,7 @@ async fn a_hundred_settled_pins_write_no_log_entries() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn invalid_files_and_requests_name_their_cause() -> Result<()> {
     let mut fleet = Fleet::start(&[]).await?;
     let file = fleet.0.model.directory.join("pins.yaml");

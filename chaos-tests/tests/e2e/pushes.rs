@@ -135,6 +135,7 @@ async fn push_succeeds_if_the_node_lacks_the_delta_base_or_has_a_damaged_one() -
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn successful_push_has_two_copies_and_a_lost_one_is_replaced() -> Result<()> {
     let mut fleet = Fleet::start(&[ACCEPTS, "", ""]).await?;
     let model = fleet.noise("m")?;
@@ -244,6 +245,7 @@ async fn a_file_that_changes_fails_the_push_even_if_its_time_does_not() -> Resul
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_abandoned_push_frees_its_space_on_every_node() -> Result<()> {
     let mut fleet = Fleet::launch(1, "--no-progress-s=5", &[SLOW, ""]).await?;
     fleet.push_partly(&fleet.noise("m")?).await?.0.kill();
@@ -348,6 +350,7 @@ async fn push_is_refused_before_upload_if_no_node_allows_it_or_the_weights_are_i
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn repeated_pushes_succeed_in_stores_that_fit_only_four_versions() -> Result<()> {
     let flags = format!("{ACCEPTS} --max-store-size=4400KiB --evict");
     let (fleet, mut weights) = (
@@ -419,6 +422,7 @@ async fn push_waiting_for_a_second_replica_exits_when_a_later_push_replaces_its_
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn only_a_rollback_or_a_later_version_supersedes_a_push() -> Result<()> {
     let fleet = Fleet::start(&[SLOW]).await?;
     let small = |step: u64| fleet.checkpoint(&format!("checkpoint-{step}"), &Weights::synthetic(64 << 10));

@@ -22,6 +22,7 @@ async fn fetched_beyond(fleet: &Fleet, node: usize, bytes: u64) -> Result<u64> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn awaited_model_overtakes_running_transfers_of_higher_priority() -> Result<()> {
     let mut fleet = Fleet::start(&[""]).await?;
     let mut versions = Vec::new();
@@ -75,6 +76,7 @@ async fn download_preempted_by_a_higher_priority_is_shown_as_queued_and_uses_up_
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn download_in_long_parts_yields_without_fetching_a_byte_twice() -> Result<()> {
     // With one connection, each part is a quarter of the model.
     let fleet = Fleet::start(&["--download-limit=8MiB/s --source-connections=1"]).await?;
@@ -114,6 +116,7 @@ async fn stalled_high_priority_download_does_not_block_a_lower_priority_job() ->
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn blocked_download_releases_its_slot_and_regains_it_when_unblocked() -> Result<()> {
     let mut fleet = Fleet::start(&["--max-transfers=1 --download-limit=2MiB/s"]).await?;
     let high = version(&fleet, "high")?;

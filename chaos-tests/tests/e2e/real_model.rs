@@ -41,6 +41,7 @@ async fn moved_bytes(cluster: &Cluster, source: &HttpSource) -> Result<u64> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_real_model_is_staged_repaired_loaded_and_deleted() -> Result<()> {
     let (python, directory) = tokio::task::spawn_blocking(environment).await??;
     let source = HttpSource::start(&directory).await?;

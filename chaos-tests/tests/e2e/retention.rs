@@ -39,6 +39,7 @@ impl Fleet {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn model_use_survives_failover_and_restart_without_raft_log_entries() -> Result<()> {
     let mut fleet = Fleet::launch(3, "", &["", ""]).await?;
     let versions = fleet.nightly(3, &[0, 1]).await?;
@@ -108,6 +109,7 @@ async fn prune_keeps_versions_that_are_open_locked_or_recently_distributed_again
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn unused_for_spares_recent_use_and_the_latest_version_of_every_model() -> Result<()> {
     let fleet = Fleet::start(&[""]).await?;
     fleet.nightly(3, &[0]).await?;

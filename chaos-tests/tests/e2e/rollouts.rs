@@ -83,6 +83,7 @@ async fn a_node_that_joins_during_an_update_does_not_delay_the_switch() -> Resul
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_that_joins_during_an_update_fetches_the_new_version_first() -> Result<()> {
     // The second node has no space for the update, which therefore stays pending.
     let mut fleet = Fleet::start(&["", FITS_ONE]).await?;

@@ -93,6 +93,7 @@ fn chunky(job_id: &str, chunks: u64, node: &str) -> Value {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn manifest_of_a_million_chunks_is_accepted_and_stored_compactly() -> Result<()> {
     let mut cluster = Cluster::start(ClusterOptions {
         clients: 1,

@@ -90,6 +90,7 @@ async fn new_jobs_for_the_same_model_do_not_restart_a_download_from_a_slow_sourc
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn download_moves_to_another_seed_after_a_timeout_or_long_pause_and_counts_no_failure() -> Result<()> {
     let moves = async |path: &str| {
         let (mut bed, mirror) = start(&format!("moves-{path}")).await?;

@@ -316,6 +316,7 @@ async fn bsd_style_checksum_is_verified_and_a_digest_of_the_wrong_length_is_reje
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_node_stages_one_version_of_a_source_that_changed_half_way() -> Result<()> {
     for case in ["seed-killed", "new-job", "new-seed"] {
         let mut bed = Bed::start(case, &[("w.bin", 16 << 20)], None).await?;

@@ -109,6 +109,7 @@ async fn a_restored_master_serves_only_once_the_former_quorum_has_stopped() -> R
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn recovered_master_keeps_serving_when_old_masters_return_and_doctor_reports_the_split() -> Result<()> {
     let mut fleet = Fleet::launch(3, "", &[""]).await?;
     recover_first_master(&mut fleet).await?;
@@ -139,6 +140,7 @@ async fn recovered_master_keeps_serving_when_old_masters_return_and_doctor_repor
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn wiped_master_exits_when_the_other_masters_start_and_its_nodes_rejoin_them() -> Result<()> {
     let mut fleet = Fleet::launch(1, "", &[""]).await?;
     let pinned = fleet.pin("create --all", "m@1", &[0]).await?;
@@ -162,6 +164,7 @@ async fn wiped_master_exits_when_the_other_masters_start_and_its_nodes_rejoin_th
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn recovered_masters_without_nodes_exit_when_the_former_quorum_returns() -> Result<()> {
     let mut fleet = Fleet::launch(3, "", &[""]).await?;
     fleet.cluster.clients[0].kill();
@@ -220,6 +223,7 @@ async fn old_and_recovered_clusters_that_both_have_nodes_keep_serving_and_report
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn old_and_restored_masters_both_report_the_split_if_one_node_has_both_addresses() -> Result<()> {
     for (of_earlier, of_later) in [(&[0, 1][..], &[1][..]), (&[0], &[0, 1])] {
         let mut fleet = Fleet::launch(1, "", &["", ""]).await?;
@@ -257,6 +261,7 @@ async fn old_and_restored_masters_both_report_the_split_if_one_node_has_both_add
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn old_masters_without_nodes_report_being_superseded_until_one_is_force_recovered() -> Result<()> {
     for flags in ["", "--max-cluster-version=22"] {
         let mut fleet = Fleet::launch(3, flags, &[""]).await?;
@@ -285,6 +290,7 @@ async fn old_masters_without_nodes_report_being_superseded_until_one_is_force_re
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn nodes_rejoin_a_removed_master_restored_from_a_backup_without_a_cluster_identity() -> Result<()> {
     let mut fleet = crate::upgrade::unpack("a31f5c9").await?;
     let backup = fleet.cluster.dir().join("backup.mcb");

@@ -122,6 +122,7 @@ async fn a_model_is_evicted_during_its_scrub() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_idle_node_checks_a_bounded_number_of_pinned_files_and_still_finds_damage() -> Result<()> {
     let names: Vec<_> = (0..1024).map(|n| format!("d{}/f{n}.bin", n / 256)).collect();
     let files: Vec<_> = names.iter().map(|name| (name.as_str(), 16)).collect();
@@ -150,6 +151,7 @@ async fn an_idle_node_checks_a_bounded_number_of_pinned_files_and_still_finds_da
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn client_exits_when_its_store_is_replaced_and_then_restores_the_pinned_model() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let root = dir.path().join("store");

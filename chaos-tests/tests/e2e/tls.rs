@@ -189,6 +189,7 @@ async fn restart(process: &mut Process, mode: &str) -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_running_cluster_moves_to_tls_and_completes_a_job_after_every_restart() -> Result<()> {
     let options = ClusterOptions {
         clients: 2,

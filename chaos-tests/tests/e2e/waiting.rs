@@ -66,6 +66,7 @@ async fn seed_of_a_second_job_waits_for_the_node_that_already_downloads_the_mode
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn waiting_reasons_name_sources_seeds_and_queues() -> Result<()> {
     let mut fleet = Fleet::start(&["--max-transfers=1", ""]).await?;
     fleet.source.hold_at(0);
@@ -175,6 +176,7 @@ async fn waiting_reasons_name_rate_limits_and_a_slow_disk() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn refusing_peers_are_named_in_the_waiting_reason_and_the_final_error() -> Result<()> {
     let mut fleet = Fleet::prepare(ClusterOptions {
         masters: 1,

@@ -77,6 +77,7 @@ async fn a_hung_disk_is_noticed_in_an_idle_cluster_and_heals_by_itself() -> Resu
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn jobs_complete_under_each_disk_network_and_dns_fault_and_none_is_lost() -> Result<()> {
     let (mut bed, models) = start().await?;
     let mut faults = vec![(HungDisk, Node(1)), (DeafToNodes, Leader)];
@@ -105,6 +106,7 @@ async fn jobs_complete_under_each_disk_network_and_dns_fault_and_none_is_lost() 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn leadership_does_not_return_to_the_best_connected_master_after_it_resigns() -> Result<()> {
     let (mut bed, models) = start().await?;
     for master in [0, 1, 2] {
@@ -152,6 +154,7 @@ async fn resign(bed: &mut Testbed) -> Result<u64> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn leadership_moves_once_to_the_master_that_clearly_more_nodes_reach() -> Result<()> {
     let mut master_args = ClusterOptions::calm().timer_args();
     master_args.push("--node-grace-s=8".into());

@@ -62,6 +62,7 @@ impl Engines {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn dead_engine_occupies_its_reload_slot_across_versions_and_failover_until_reloads_resume() -> Result<()>
 {
     let mut engines = Engines::start_with(3, 3, "1", &["--min-healthy=2s"]).await?;
@@ -140,6 +141,7 @@ async fn a_turn_outlasts_a_switch_until_min_healthy_but_not_a_rollback() -> Resu
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_turn_outlasts_a_killed_follow_until_min_healthy() -> Result<()> {
     for (dies_in_the_load, switches) in [(false, false), (false, true), (true, false)] {
         let mut engines = Engines::start_with(1, 2, "1", &["--min-healthy=1h"]).await?;
@@ -207,6 +209,7 @@ async fn push_and_rollback_reload_an_engine_that_still_fails_its_health_check() 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn engines_that_were_already_unhealthy_still_reload_one_at_a_time() -> Result<()> {
     let engines = Engines::start(1, 3, "1").await?;
     for mock in &engines.mocks {
@@ -224,6 +227,7 @@ async fn engines_that_were_already_unhealthy_still_reload_one_at_a_time() -> Res
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn version_that_makes_an_engine_unhealthy_is_stopped_and_the_good_one_reloaded() -> Result<()> {
     let engines = Engines::start(1, 3, "1").await?;
     let (fleet, good) = (&engines.fleet, engines.mocks[0].lock().weights.clone());
@@ -282,6 +286,7 @@ async fn hung_load_times_out_and_rollback_without_a_revision_returns_to_the_good
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn engine_lost_mid_reload_occupies_its_reload_slot_across_a_failover_until_reloads_resume() -> Result<()>
 {
     let mut engines = Engines::start_with(3, 2, "1", &[]).await?;

@@ -79,6 +79,7 @@ async fn engine_restart_after_all_engines_have_reloaded_still_marks_the_rollout_
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn vllm_ends_its_running_requests_before_weights_or_an_adapter_change() -> Result<()> {
     let (wait, abort, keep) = ("/pause?mode=wait", "/pause?mode=abort", "/pause?mode=keep");
     for (flags, never_drains, pauses) in [

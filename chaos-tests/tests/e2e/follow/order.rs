@@ -107,6 +107,7 @@ impl Engines {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn rollout_keeps_18_of_20_engines_serving_and_a_bad_version_reaches_at_most_two() -> Result<()> {
     let mut engines = Engines::start(3, 20, "10%").await?;
     let mut push = engines.fleet.background(
@@ -154,6 +155,7 @@ async fn rollout_keeps_18_of_20_engines_serving_and_a_bad_version_reaches_at_mos
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn killed_follow_process_occupies_a_reload_slot_only_if_it_was_reloading() -> Result<()> {
     let mut engines = Engines::start(1, 4, "1").await?;
     engines.block_loads(true);
@@ -185,6 +187,7 @@ async fn killed_follow_process_occupies_a_reload_slot_only_if_it_was_reloading()
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn until_loaded_reports_why_it_failed_and_resume_reloads_continues_a_stopped_rollout() -> Result<()> {
     let mut engines = Engines::start(1, 2, "1").await?;
     let fleet = &engines.fleet;
@@ -231,6 +234,7 @@ async fn until_loaded_reports_why_it_failed_and_resume_reloads_continues_a_stopp
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_resumed_engine_reloads_immediately_however_often_it_has_failed() -> Result<()> {
     let Engines { fleet, mocks, .. } = &Engines::start(1, 1, "1").await?;
     let next = fleet.next_version(BYTES, "--hold").await?;
@@ -299,6 +303,7 @@ async fn until_loaded_waits_for_the_engines_of_a_restarted_node_but_not_for_a_st
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_rollback_after_several_bad_versions_returns_to_the_good_one() -> Result<()> {
     let engines = Engines::start(1, 2, "1").await?;
     let fleet = &engines.fleet;
@@ -354,6 +359,7 @@ async fn stopped_rollout_is_explained_and_resumable_after_an_engine_was_out_of_s
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn engine_that_cannot_reload_goes_last_and_does_not_cause_good_versions_to_be_rejected() -> Result<()> {
     let engines = Engines::start(1, 3, "1").await?;
     let Engines { fleet, mocks, .. } = &engines;
@@ -395,6 +401,7 @@ async fn engine_that_cannot_reload_goes_last_and_does_not_cause_good_versions_to
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn engine_that_failed_a_load_still_gets_a_reload_slot_when_pushes_outpace_reloads() -> Result<()> {
     let engines = Engines::start(1, 3, "1").await?;
     let Engines { fleet, mocks, .. } = &engines;

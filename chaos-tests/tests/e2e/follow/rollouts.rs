@@ -33,6 +33,7 @@ pub(super) async fn begin_loads(mocks: &[Shared], count: usize) -> Result<Vec<us
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn engine_restart_after_reload_stops_the_rollout_despite_failover_or_a_higher_reload_limit()
 -> Result<()> {
     let mut engines = Engines::start(3, 4, "1").await?;
@@ -124,6 +125,7 @@ async fn scale_down_frees_a_reload_slot_but_removing_a_crashed_engine_stops_the_
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_rollback_after_unfinished_rollouts_returns_to_a_recent_version() -> Result<()> {
     let engines = Engines::start(1, 3, "1").await?;
     let Engines { fleet, mocks, .. } = &engines;
@@ -296,6 +298,7 @@ async fn the_good_version_outlasts_keep_and_the_engines_until_it_is_released() -
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn rollback_waits_for_a_running_load_but_skips_hung_and_broken_engines() -> Result<()> {
     let engines = Engines::start_with(1, 3, "1", &["--load-timeout=15s"]).await?;
     let Engines { fleet, mocks, .. } = &engines;

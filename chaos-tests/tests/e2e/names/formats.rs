@@ -45,6 +45,7 @@ impl Hubs {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn transformers_loads_sha256_and_xet_repositories_from_the_hub_endpoint_and_cache() -> Result<()> {
     let snapshot = [
         "snapshot",

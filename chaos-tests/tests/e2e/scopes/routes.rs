@@ -363,6 +363,7 @@ async fn a_node_without_masters_enforces_scope_and_expiry() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn token_with_invalid_scope_or_lifetime_is_refused_and_a_metric_warns_of_expiry() -> Result<()> {
     let teams = Teams::start(1, &[], &[]).await?;
     for (fields, why) in [

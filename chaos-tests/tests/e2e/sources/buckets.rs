@@ -262,6 +262,7 @@ async fn s3_source_handles_regions_directory_markers_encodings_changed_etags_and
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn pin_accepts_a_checkpoint_only_if_its_files_match_its_index_and_headers() -> Result<()> {
     let sources = tempfile::tempdir()?;
     let (mock, cluster, _server) = start(&[&sources.path().to_string_lossy()]).await?;
@@ -339,6 +340,7 @@ async fn virtual_hosted_endpoint_is_never_used_for_another_bucket() -> Result<()
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_retry_joins_a_listing_that_outlasts_its_request() -> Result<()> {
     let (mock, cluster, _server) = start(&[]).await?;
     let url = format!("{}/api/v1/model-distribution/jobs", cluster.endpoints[0]);

@@ -89,6 +89,7 @@ async fn stage(cluster: &mut Cluster, bucket: &Mutex<Bucket>, body: &Value) -> R
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn next_job_downloads_only_the_files_that_changed_during_the_failed_one() -> Result<()> {
     let (bucket, mut cluster, _server) = start().await?;
     // With a named revision, the next job's manifest replaces the staging directory of the failed job.

@@ -115,6 +115,7 @@ fn model(revision: &str) -> Value {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn changed_object_is_downloaded_again_although_its_etag_stays_the_same() -> Result<()> {
     let (gateway, url, mut cluster, _server) = start().await?;
     for (index, etag) in [ZEROS, MD5, "default", "", "CNjK4q+/mYQDEAE="]
@@ -144,6 +145,7 @@ async fn changed_object_is_downloaded_again_although_its_etag_stays_the_same() -
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn object_with_the_same_etag_is_downloaded_again_only_if_its_modification_time_changed() -> Result<()> {
     let (gateway, _, mut cluster, _server) = start().await?;
     for (revision, step, is_downloaded) in [("first", 1, true), ("untouched", 1, false), ("written", 2, true)]
@@ -160,6 +162,7 @@ async fn object_with_the_same_etag_is_downloaded_again_only_if_its_modification_
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_pin_gets_a_new_version_exactly_when_an_object_was_written() -> Result<()> {
     let (gateway, url, mut cluster, _server) = start().await?;
     let web = format!("{url}/bucket/m/a.dat");
@@ -188,6 +191,7 @@ async fn a_pin_gets_a_new_version_exactly_when_an_object_was_written() -> Result
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn revision_derived_by_an_older_release_is_reused_only_if_it_stored_modification_times() -> Result<()> {
     let (gateway, _, mut cluster, _server) = start().await?;
     gateway.lock().objects = vec![("a.dat", SIZE, MD5)];
@@ -209,6 +213,7 @@ async fn revision_derived_by_an_older_release_is_reused_only_if_it_stored_modifi
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn existing_revision_is_compared_by_content_if_only_modification_times_changed() -> Result<()> {
     let (gateway, url, mut cluster, _server) = start().await?;
     for (source, revision) in [("s3://b/m/", "bucket"), (&format!("{url}/b/m/a.dat"), "web")] {
@@ -246,6 +251,7 @@ async fn responses_may_have_another_etag_than_the_listing() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn headers_that_do_not_change_the_file_fail_no_download() -> Result<()> {
     let (gateway, url, mut cluster, _server) = start().await?;
     let headers: [(_, &[u8]); 4] = [
@@ -265,6 +271,7 @@ async fn headers_that_do_not_change_the_file_fail_no_download() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn rejoining_node_keeps_its_copy_when_the_masters_have_other_modification_times_for_it() -> Result<()> {
     let (gateway, _, mut cluster, _server) = start().await?;
     gateway.lock().objects = vec![("a.dat", SIZE, MD5)];
@@ -289,6 +296,7 @@ async fn rejoining_node_keeps_its_copy_when_the_masters_have_other_modification_
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn placeholder_etag_does_not_hide_a_change_during_the_download() -> Result<()> {
     let (gateway, url, mut cluster, _server) = start().await?;
     gateway.lock().keeps_changing = true;
@@ -317,6 +325,7 @@ async fn object_that_hangs_does_not_hold_up_its_listing() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn bucket_responses_may_disagree_on_the_modification_time() -> Result<()> {
     let (gateway, url, mut cluster, _server) = start().await?;
     gateway.lock().time_varies = true;
@@ -332,6 +341,7 @@ async fn bucket_responses_may_disagree_on_the_modification_time() -> Result<()> 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn revision_stored_without_an_etag_still_matches_its_source_unless_the_size_changes() -> Result<()> {
     let (gateway, url, mut cluster, _server) = start().await?;
     let (object, web) = ("s3://bucket/m/a.dat", &*format!("{url}/bucket/m/a.dat"));

@@ -32,6 +32,7 @@ async fn gateway(State(version): State<Arc<AtomicU8>>, request: Request) -> Resp
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn each_version_downloads_from_a_gateway_that_sends_empty_etags_and_status_200_for_ranges() -> Result<()>
 {
     let version = Arc::new(AtomicU8::new(1));
@@ -77,6 +78,7 @@ async fn the_same_modification_time_on_another_endpoint_is_another_version() -> 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_changed_weak_etag_is_a_new_version_despite_the_same_date() -> Result<()> {
     let respond = async |State(version): State<Arc<AtomicU8>>, request: Request| {
         let version = version.load(Ordering::SeqCst);
@@ -124,6 +126,7 @@ async fn socks(mut client: TcpStream, upstream: String) -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_public_model_arrives_through_socks_despite_an_expired_login() -> Result<()> {
     let (url, _server) = serve(Router::new().fallback(hub)).await?;
     let listener = TcpListener::bind("127.0.0.1:0").await?;

@@ -188,6 +188,7 @@ fn checkout(commit: u8) -> Result<tempfile::TempDir> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn models_staged_from_the_real_hub_match_what_huggingface_hub_downloads() -> Result<()> {
     // The test bed removes proxy and certificate settings from the nodes, but these nodes need the network.
     let proxies: Vec<_> = std::env::vars()
@@ -267,6 +268,7 @@ async fn hub_source_handles_tokens_redirects_paging_rate_limits_and_url_expiry()
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_listing_survives_the_death_of_the_leader_or_the_node() -> Result<()> {
     let (mock, _, mut cluster, _servers) = start(3).await?;
     for (commit, victim) in [(0, "node"), (1, "leader")] {

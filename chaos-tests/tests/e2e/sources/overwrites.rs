@@ -374,6 +374,7 @@ async fn run_seed(cluster: &mut Cluster, store: &Shared, seed: u64) -> Result<()
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn staged_copy_has_exactly_the_listed_objects() -> Result<()> {
     let store = Shared::default();
     let (url, _server) = serve(Router::new().fallback(respond).with_state(store.clone())).await?;

@@ -12,6 +12,7 @@ use server::{Registry, auth};
 use std::{os::unix::fs::PermissionsExt, sync::Arc};
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_real_model_equals_oras_pull_while_its_tag_moves_and_tokens_expire() -> Result<()> {
     let id = "sentence-transformers/all-MiniLM-L6-v2";
     let model = install(&["snapshot", id, "*.json", "*.txt", "*.safetensors"]).await?;
@@ -89,6 +90,7 @@ async fn odd(State((data, links)): State<Links>, request: Request) -> Response {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn registry_source_handles_redirects_wrong_blobs_formats_and_credentials() -> Result<()> {
     let registry = Registry::start().await?;
     let mut cluster = registry.cluster().await?;

@@ -77,6 +77,7 @@ async fn trust(cluster: &mut Cluster, node: usize, keys: &[String]) -> Result<()
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_push_needs_a_signature_like_any_source() -> Result<()> {
     let (signer, models) = (Signer::new().await?, tempfile::tempdir()?);
     let flags = format!(
@@ -100,6 +101,7 @@ async fn a_push_needs_a_signature_like_any_source() -> Result<()> {
 type Damage = fn(&Path) -> std::io::Result<()>;
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn only_signed_models_are_staged_however_the_job_was_made() -> Result<()> {
     let (signer, models) = (Signer::new().await?, tempfile::tempdir()?);
     let (good, team, stranger) = tokio::try_join!(
@@ -290,6 +292,7 @@ async fn only_signed_models_are_staged_however_the_job_was_made() -> Result<()> 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn pull_through_serves_only_signed_repositories() -> Result<()> {
     let (signer, models) = (Signer::new().await?, tempfile::tempdir()?);
     let good = signer.model(models.path(), "good", "release").await?;
@@ -388,6 +391,7 @@ async fn pull_through_serves_only_signed_repositories() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn unsigned_copy_staged_before_the_key_was_trusted_is_not_reused_or_linked() -> Result<()> {
     let (signer, models) = (Signer::new().await?, tempfile::tempdir()?);
     let good = signer.model(models.path(), "good", "release").await?;

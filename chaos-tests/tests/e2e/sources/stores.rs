@@ -99,6 +99,7 @@ impl Server {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn s3_source_works_against_a_real_server() -> Result<()> {
     let server = Server::start().await?;
     let google = json!({"gcs_base_url": server.url, "disable_oauth": true, "client_email": "", "private_key": SECRET, "private_key_id": ""}).to_string();
@@ -227,6 +228,7 @@ async fn an_edit_to_a_model_of_1_gib_moves_only_the_changed_object() -> Result<(
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn each_prefix_has_its_own_key_which_can_change_while_the_node_runs() -> Result<()> {
     let (server, keys) = (Server::start().await?, tempfile::tempdir()?);
     let file = keys.path().join("team.env");

@@ -68,6 +68,7 @@ async fn assert_locked_out(fleet: &Fleet, pki: &Pki) -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn revoked_node_is_locked_out_in_mid_transfer_until_the_revocation_is_undone() -> Result<()> {
     const MODEL_BYTES: u64 = 48 << 20;
     let (mut fleet, pki) = secured(3, 3).await?;
@@ -178,6 +179,7 @@ async fn revoked_node_is_locked_out_in_mid_transfer_until_the_revocation_is_undo
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn returning_node_gets_the_revocation_list_first_and_keeps_it_across_a_restore() -> Result<()> {
     let (mut fleet, pki) = secured(1, 3).await?;
     for node in 0..3 {

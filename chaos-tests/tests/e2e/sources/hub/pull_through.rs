@@ -4,6 +4,7 @@ use super::*;
 use crate::hub::{enable_hubs, engine};
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn four_nodes_share_one_slow_download_and_keep_serving_without_masters() -> Result<()> {
     let (mock, _, mut cluster, servers) = start(4).await?;
     let hubs = enable_hubs(&mut cluster, &["--hub-pull-through"]).await?;
