@@ -306,10 +306,10 @@ impl Facts {
         if !self.is_current(node, number) {
             return;
         }
-        // The session ends and the entry is queued under one lock, or the scheduler would suspect the node in between.
         self.keep_progress(state, node);
         self.forget(node);
         self.left.insert(node.clone());
+        self.observed.leaving.insert(node.clone());
         let status = match state.is_needed(node) {
             true => NodeStatus::Suspected,
             false => NodeStatus::Down,
@@ -416,8 +416,9 @@ impl Facts {
         }
     }
 
-    /// Takes the entries that are waiting to be proposed.
+    /// Takes the entries that are waiting to be proposed. The caller settles them before it runs the scheduler again.
     pub(crate) fn take_pending(&mut self) -> Vec<Entry> {
+        self.observed.leaving.clear();
         self.pending.drain(..).collect()
     }
 

@@ -36,7 +36,8 @@ impl<'a> Round<'a> {
         let grace_ms = self.observed.config.grace_ms;
         for (id, node) in self.state.nodes() {
             let connected = self.session(id, node).is_some();
-            if !connected && node.status == NodeStatus::Up && self.observed.registering.contains(id) {
+            let is_changing = self.observed.registering.contains(id) || self.observed.leaving.contains(id);
+            if !connected && node.status == NodeStatus::Up && is_changing {
                 continue;
             }
             let counts_from_ms = self.observed.silence_counts_from_ms(id);

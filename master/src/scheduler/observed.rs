@@ -37,6 +37,9 @@ pub(crate) struct Observed {
     lost: BTreeSet<NodeId>,
     /// The nodes that are connected but have no open session yet. Their registration may already be committed.
     pub registering: BTreeSet<NodeId>,
+    /// The nodes that have announced their shutdown, while the entry that records it waits to be proposed. Suspecting
+    /// them meanwhile would make that entry stale.
+    pub leaving: BTreeSet<NodeId>,
     /// The nodes that cannot reach this leader, each with the id of a master that it does reach.
     pub cut_off: BTreeMap<NodeId, u64>,
     /// Whether leadership is about to move to a master that the `cut_off` nodes reach.
@@ -204,6 +207,7 @@ impl Observed {
             sessions: BTreeMap::new(),
             lost: BTreeSet::new(),
             registering: BTreeSet::new(),
+            leaving: BTreeSet::new(),
             cut_off: BTreeMap::new(),
             is_bypassed: false,
         }

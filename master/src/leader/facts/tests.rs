@@ -211,6 +211,35 @@ fn goodbye_marks_a_node_down_only_if_no_job_needs_it() {
     assert_eq!(said.iter().map(status).collect::<Vec<_>>(), [NodeStatus::Down]);
 }
 
+#[test]
+fn goodbye_just_before_a_plan_still_marks_the_node_down() {
+    let (mut facts, mut state, number) = with_job();
+    let cancel = Mutation::CancelJob {
+        job: mooncake_proto::ids::JobId("j".into()),
+        progress: vec![],
+    };
+    state.apply_entry(4, cancel.at(5));
+    let plan = |state: &State, facts: &Facts| {
+        let schedule = crate::scheduler::Scheduler::default().schedule(state, &facts.observed, 2000);
+        Vec::from_iter(schedule.mutations.into_iter().map(|mutation| mutation.at(2000)))
+    };
+    let status_after = |mut state: State, entries: Vec<Entry>| {
+        for (index, entry) in (5..).zip(entries) {
+            state.apply_entry(index, entry);
+        }
+        state.node(&node()).unwrap().status
+    };
+
+    facts.goodbye(&state, &node(), number, "stopped", 2000);
+    let mut entries = plan(&state, &facts);
+    entries.extend(facts.take_pending());
+    assert_eq!(status_after(state.clone(), entries), NodeStatus::Down);
+
+    // If the goodbye's entry has no effect, the node counts as lost.
+    let entries = plan(&state, &facts);
+    assert_eq!(status_after(state, entries), NodeStatus::Suspected);
+}
+
 /// An RDMA device may fail long after the node has registered, and may later be repaired.
 #[test]
 fn node_view_shows_the_latest_transports() {
