@@ -4,7 +4,7 @@
 # Usage: ./test.sh            the tests that need only rustup, on Debian or Ubuntu
 #        ./test.sh ci         the rest of CI: lints, and the faster tests that need root, other servers or downloads
 #        ./test.sh long       the slow suites
-#        ./test.sh NAME ...   the named steps or tiers; `tests` stands for `core simulation testbed e2e chaos e2e-slow chaos-slow`
+#        ./test.sh NAME ...   the named steps or tiers; `tests` stands for `core simulation testbed e2e chaos e2e-slow chaos-slow tools`
 #        TESTS=REGEX ./test.sh e2e    only the matching tests of a step that nextest runs
 set -euo pipefail
 unset CDPATH
@@ -20,7 +20,7 @@ for name in "${@:-default}"; do
     default) only+=("${default[@]}") ;;
     ci) only+=("${ci[@]}") ;;
     long) only+=("${long[@]}") ;;
-    tests) only+=(core simulation testbed e2e chaos e2e-slow chaos-slow) ;;
+    tests) only+=(core simulation testbed e2e chaos e2e-slow chaos-slow tools) ;;
     *)
         only+=("$name")
         is_step "$name" && continue
