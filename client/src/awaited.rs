@@ -3,6 +3,7 @@
 use crate::policy::{Caller, Policy};
 use mooncake_model_files::awaited::{self, Key, MAX_KEYS, Waiter};
 use mooncake_proto::names::Reading;
+use mooncake_runtime::task::spawn_blocking;
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -66,8 +67,7 @@ impl Awaited {
     pub(crate) async fn run(self, root: PathBuf) {
         loop {
             let root = root.clone();
-            let local =
-                tokio::task::spawn_blocking(move || awaited::announced(&root).unwrap_or_default()).await;
+            let local = spawn_blocking(move || awaited::announced(&root).unwrap_or_default()).await;
             let mut all = BTreeSet::from_iter(local.into_iter().flatten().map(|key| Waiter::new(key, false)));
             {
                 let mut callers = self.callers.lock();

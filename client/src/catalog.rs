@@ -33,12 +33,12 @@ use mooncake_proto::{
     pb::session as pb,
     time::batch_interval,
 };
+use mooncake_runtime::task::spawn_blocking;
 use parking_lot::Mutex;
 use signed_links::SignedLinks;
 use std::{cmp::Reverse, collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{
     sync::{Notify, watch},
-    task::spawn_blocking,
     time::sleep,
 };
 

@@ -5,6 +5,7 @@ use mooncake_proto::{
     api::{ENGINE_REPORT_INTERVAL, EngineReport, MAX_NODE_ENGINES},
     digest::Digest,
 };
+use mooncake_runtime::task::spawn_blocking;
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
@@ -139,7 +140,7 @@ impl Engines {
         let mut step: fn(&Self, &Path, Instant) = Self::resume;
         loop {
             let (engines, root) = (self.clone(), root.clone());
-            let _ = tokio::task::spawn_blocking(move || step(&engines, &root, Instant::now())).await;
+            let _ = spawn_blocking(move || step(&engines, &root, Instant::now())).await;
             step = Self::expire;
             tokio::time::sleep(ENGINE_REPORT_INTERVAL).await;
         }

@@ -35,6 +35,7 @@ pub(crate) use transfer::{AcquireJob, Boxed, FetchJob, Transfer};
 
 use crate::{catalog::Publisher, rate::Rate, store::Store};
 use mooncake_proto::ids::ModelRef;
+use mooncake_runtime::task::boxed;
 use parking_lot::Mutex;
 use requests::{MAX_CHECKS, MAX_SUMMARIES};
 use run::{MAX_FENCE_SYNCS, MAX_REMOVALS, Shared};
@@ -152,7 +153,7 @@ impl Executor {
             inbox.clone(),
             stop.clone(),
         );
-        self.tasks.spawn_on(worker.run(), &self.runtime);
+        self.tasks.spawn_on(boxed(worker.run()), &self.runtime);
         let model = assignment.model.clone();
         inbox.push(assignment);
         workers.by_model.insert(

@@ -35,6 +35,7 @@ use mooncake_proto::{
     names::NodeCatalog,
     text::cut,
 };
+use mooncake_runtime::task::spawn_blocking;
 use mooncake_tls::Tls;
 use serde::Deserialize;
 use serde_json::json;
@@ -399,7 +400,7 @@ async fn look<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Response> {
     let turn = turns.clone().acquire_owned().await.expect("never closed");
-    let work = tokio::task::spawn_blocking(move || {
+    let work = spawn_blocking(move || {
         let done = work();
         drop(turn);
         done
@@ -570,7 +571,7 @@ async fn object(
         copy.note_use();
         (copy.object(&id), permit)
     };
-    let (object, permit) = match tokio::task::spawn_blocking(find).await {
+    let (object, permit) = match spawn_blocking(find).await {
         Ok((Ok(Some(object)), permit)) => (object, permit),
         Ok((Ok(None), _)) => {
             return problem(
@@ -606,7 +607,7 @@ async fn object(
         _permit: permit,
     };
     let stream = futures_util::stream::try_unfold(reader, |mut reader| async move {
-        let (reader, piece) = tokio::task::spawn_blocking(move || {
+        let (reader, piece) = spawn_blocking(move || {
             let piece = reader.next();
             (reader, piece)
         })

@@ -36,6 +36,7 @@ use mooncake_proto::{
     names::Entry,
     pb::session::PullKind,
 };
+use mooncake_runtime::task::spawn_blocking;
 use offer::{Missing, Offer};
 use parking_lot::Mutex;
 use pull::Pull;
@@ -599,7 +600,7 @@ impl Hub {
     /// Runs `work` on a blocking thread. It keeps its thread slot until it ends, even if the caller is gone.
     async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
         let slot = self.threads.clone().acquire_owned().await;
-        let task = tokio::task::spawn_blocking(move || {
+        let task = spawn_blocking(move || {
             let _slot = slot;
             work()
         });

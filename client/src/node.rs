@@ -15,6 +15,7 @@ use crate::{
     store::Store,
     swarm::SwarmConfig,
 };
+use mooncake_runtime::task::spawn_blocking;
 use std::{
     net::SocketAddr,
     sync::{
@@ -137,7 +138,7 @@ impl Node {
             );
         }
         let store = self.store.clone();
-        let flush = tokio::task::spawn_blocking(move || {
+        let flush = spawn_blocking(move || {
             for copy in store.holdings().iter().filter_map(|h| store.find(&h.model)) {
                 if let Err(error) = copy.flush() {
                     tracing::warn!(

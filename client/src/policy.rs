@@ -13,7 +13,7 @@ use mooncake_proto::{
     pb::session as pb,
     scope::Scope,
 };
-use mooncake_runtime::anonymous::AnonymousFlags;
+use mooncake_runtime::{anonymous::AnonymousFlags, task::spawn_blocking};
 use prost::Message;
 use std::{
     fs::{DirBuilder, File},
@@ -191,7 +191,7 @@ impl Policy {
                     root.clone(),
                     updates.borrow_and_update().clone().unwrap_or_default(),
                 );
-                let Ok(Err(error)) = tokio::task::spawn_blocking(move || save(&root, &policy)).await else {
+                let Ok(Err(error)) = spawn_blocking(move || save(&root, &policy)).await else {
                     failing = false;
                     continue;
                 };

@@ -9,6 +9,7 @@ use crate::{
     store::durable::{self, ANY_POINTS, Kind},
 };
 use mooncake_proto::pb::session as pb;
+use mooncake_runtime::task::spawn_blocking;
 use mooncake_tls::{KeyFingerprint, Tls};
 use prost::Message;
 use std::{
@@ -191,7 +192,7 @@ impl Revocations {
                     durable::write(&create_private_dir(&root)?.join(FILE), KIND, &list.encode())?;
                     Ok(list.changed_ms)
                 };
-                match tokio::task::spawn_blocking(save)
+                match spawn_blocking(save)
                     .await
                     .unwrap_or_else(|error| Err(error.into()))
                 {

@@ -2,6 +2,7 @@
 //! repair.
 
 use crate::store::{Depth, LocalCopy, Sampler, Store};
+use mooncake_runtime::task::spawn_blocking;
 use std::{
     sync::Arc,
     time::{Duration, Instant, SystemTime},
@@ -47,7 +48,7 @@ impl Scrubber {
         loop {
             wait().await;
             let this = self.clone();
-            let _ = tokio::task::spawn_blocking(move || pass(&this)).await;
+            let _ = spawn_blocking(move || pass(&this)).await;
         }
     }
 

@@ -96,6 +96,7 @@ use mooncake_proto::{
     listed::{self, Listed},
     manifest::{Checksum, SIGNATURE_FILE, Seal, Sources},
 };
+use mooncake_runtime::task::boxed;
 use sink::Sink;
 use std::{collections::HashSet, panic::AssertUnwindSafe, sync::Arc};
 use tokio::task::JoinSet;
@@ -220,9 +221,9 @@ async fn run(
             let batch = local::batch::take(context, copy, &mut files);
             if batch.is_empty() {
                 let Some(file) = files.next() else { break };
-                running.spawn(one_file(context.clone(), copy.clone(), Arc::new(file)));
+                running.spawn(boxed(one_file(context.clone(), copy.clone(), Arc::new(file))));
             } else {
-                running.spawn(local::batch::copy(context.clone(), batch));
+                running.spawn(boxed(local::batch::copy(context.clone(), batch)));
             }
         }
         let ended = tokio::select! {

@@ -2,6 +2,7 @@
 
 use crate::store::LocalCopy;
 use mooncake_proto::{api::Refusal, failure::Code};
+use mooncake_runtime::task::spawn_blocking;
 use std::{
     sync::atomic::{AtomicU64, Ordering},
     time::Duration,
@@ -128,9 +129,7 @@ pub(crate) const CODE_CANCELED: &str = Code::Canceled.name();
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, TaskFailure> {
-    tokio::task::spawn_blocking(work)
-        .await
-        .map_err(|e| internal(&e.to_string()))
+    spawn_blocking(work).await.map_err(|e| internal(&e.to_string()))
 }
 
 pub(crate) fn internal(what: &str) -> TaskFailure {

@@ -5,6 +5,7 @@ use mooncake_proto::{
     api::{NodeTransfers, TRANSFERS_FILE},
     ids::ModelRef,
 };
+use mooncake_runtime::task::spawn_blocking;
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -29,10 +30,9 @@ pub(crate) async fn publish(root: PathBuf, reports: Arc<Reports>, policy: Policy
         let transfers = current(&reports, &policy);
         if written.as_ref() != Some(&transfers) {
             let (file, json) = (file.clone(), serde_json::to_vec(&transfers).expect("plain data"));
-            let result = tokio::task::spawn_blocking(move || {
-                replace_via(".transfers-new", &file, |new| std::fs::write(new, json))
-            })
-            .await;
+            let result =
+                spawn_blocking(move || replace_via(".transfers-new", &file, |new| std::fs::write(new, json)))
+                    .await;
             written = matches!(result, Ok(Ok(()))).then_some(transfers);
         }
         tokio::time::sleep(INTERVAL).await;

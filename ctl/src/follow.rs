@@ -30,7 +30,7 @@ use mooncake_proto::{
     ids::NodeId,
     text::escape,
 };
-use mooncake_runtime::{input, process::Signals, units};
+use mooncake_runtime::{input, process::Signals, task::spawn, units};
 use std::{
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
@@ -192,7 +192,7 @@ pub(crate) async fn run(cli: &Globals, Command::Follow(args): &Command) -> Resul
         let (report, was_loading) = (latest.borrow().clone(), *is_reloading.borrow());
         // Check whether the engine is up, because a supervisor may be stopping this process after the engine has
         // crashed. A slow engine counts as up.
-        let responds = tokio::spawn(async move {
+        let responds = spawn(async move {
             let Some(server) = server else { return true };
             !matches!(timeout(FAREWELL_TIMEOUT, server.observe()).await, Ok(Err(_)))
         });

@@ -23,6 +23,7 @@ use following::Following;
 use futures_util::{StreamExt, stream};
 use kube::runtime::{WatchStreamExt, reflector::store::Writer, watcher};
 use mooncake_proto::{catalog, names::NodeCatalog, text::escape};
+use mooncake_runtime::task::spawn_blocking;
 use mounts::{Mounts, Target};
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use queue::MountQueue;
@@ -37,7 +38,6 @@ use std::{
 };
 use tokio::{
     net::UnixListener,
-    task::spawn_blocking,
     time::{Instant, sleep},
 };
 use tokio_stream::wrappers::UnixListenerStream;

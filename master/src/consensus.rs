@@ -54,7 +54,10 @@ use mooncake_proto::pb::raft as pb;
 use mooncake_proto::pb::raft::raft_server::RaftServer;
 use mooncake_proto::pb::raft::{health_server::HealthServer, link_server::LinkServer};
 use mooncake_raft_store::{NodeId, OpenError, OpenOptions, StateMachineStore, Store, TypeConfig};
-use mooncake_runtime::input::{PathKind, check_writable};
+use mooncake_runtime::{
+    input::{PathKind, check_writable},
+    task::{spawn, spawn_blocking},
+};
 use openraft::{Config, SnapshotPolicy};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -401,7 +404,7 @@ async fn start_on_runtime(
     let (mut machine, changes) = Machine::new(resources.versions);
     machine.lineage = lineage.clone();
     let cluster_version = machine.cluster_version.clone();
-    let (store, state_machine) = tokio::task::spawn_blocking(move || -> Result<_, OpenError> {
+    let (store, state_machine) = spawn_blocking(move || -> Result<_, OpenError> {
         let store = match resources.engine {
             Some(engine) => Store::on_engine(&data_dir, open, engine)?,
             None => Store::open(&data_dir, open)?,
@@ -425,7 +428,7 @@ async fn start_on_runtime(
     store
         .log_end()
         .observe_syncs(move |time| syncs.observe(time.as_secs_f64()));
-    tokio::spawn(stats.clone().sample_size());
+    spawn(stats.clone().sample_size());
     let reader = state_machine.reader();
     let identity = store.identity().clone();
     let (pristine, only_vote) = (store.is_pristine(), store.holds_only_a_vote());
@@ -545,21 +548,21 @@ async fn start_on_runtime(
             proposing: Arc::default(),
         }),
     };
-    tokio::spawn(addresses::track(handle.clone()));
-    tokio::spawn(rivals::watch(handle.clone(), former));
-    tokio::spawn(upkeep::run(handle.clone()));
-    tokio::spawn(health::watchdog::run(handle.clone(), store.disk_probe()));
-    tokio::spawn(health::exchange::run(handle.clone()));
-    tokio::spawn(health::links::run(handle.clone()));
-    tokio::spawn(health::new_links::run(handle.clone()));
+    spawn(addresses::track(handle.clone()));
+    spawn(rivals::watch(handle.clone(), former));
+    spawn(upkeep::run(handle.clone()));
+    spawn(health::watchdog::run(handle.clone(), store.disk_probe()));
+    spawn(health::exchange::run(handle.clone()));
+    spawn(health::links::run(handle.clone()));
+    spawn(health::new_links::run(handle.clone()));
     // Custom timers state how long a leader may be silent, so replace a silent leader early only with the default
     // timers.
     if options.timers == Timers::DEFAULT {
-        tokio::spawn(early_election::watch_silence(monitor, handle.clone()));
+        spawn(early_election::watch_silence(monitor, handle.clone()));
     }
     let removed = removal::watch(handle.clone(), options.data_dir.clone(), pristine);
     let bootstrap = match (options.bootstrap, pristine) {
-        (true, true) => Some(tokio::spawn(async move {
+        (true, true) => Some(spawn(async move {
             bootstrap::run(&raft, &peers, &shared, &options.initial_cluster).await
         })),
         (_, false) if only_vote => {
@@ -579,9 +582,9 @@ async fn start_on_runtime(
                 "this data directory is empty: waiting to be added to a cluster (`mooncakectl cluster add`; to \
                  create a new one, start all masters with --bootstrap)"
             );
-            Some(tokio::spawn(async move {
-                bootstrap::wait_to_be_added(&raft, &shared).await
-            }))
+            Some(spawn(
+                async move { bootstrap::wait_to_be_added(&raft, &shared).await },
+            ))
         }
         (false, false) => None,
     };
@@ -609,7 +612,7 @@ fn serve(
     let (session_tx, session_rx) = mpsc::channel(ACCEPT_QUEUE);
     let incoming = hello::incoming(listener, hello, vec![Purpose::Raft, Purpose::Session]);
     let mut until = stop.clone();
-    tokio::spawn(async move {
+    spawn(async move {
         let mut incoming = std::pin::pin!(incoming);
         loop {
             let next = tokio::select! {
@@ -635,7 +638,7 @@ fn serve(
     let raft = RaftServer::from_arc(service.clone())
         .max_decoding_message_size(peers::MAX_MESSAGE_BYTES)
         .max_encoding_message_size(peers::MAX_MESSAGE_BYTES);
-    tokio::spawn(async move {
+    spawn(async move {
         let served = hello::grpc_server()
             .add_service(raft)
             .add_service(LinkServer::from_arc(service.clone()))
@@ -655,7 +658,7 @@ fn serve(
 fn watch_recovery(raft: &MasterRaft) -> watch::Receiver<bool> {
     let raft = raft.clone();
     let (recovered_tx, recovered) = watch::channel(false);
-    tokio::spawn(async move {
+    spawn(async move {
         // There is no time limit: recovery needs a leader, and there may be none for as long as the other masters are
         // down.
         if raft.wait_for_recovery(None).await.is_ok() {
@@ -671,7 +674,7 @@ fn watch_failure(
     mut stopped: watch::Receiver<Option<Arc<str>>>,
 ) -> watch::Receiver<Option<Arc<str>>> {
     let (failed_tx, failed) = watch::channel(None);
-    tokio::spawn(async move {
+    spawn(async move {
         let reason: Arc<str> = tokio::select! {
             biased;
             reason = storage.wait() => format!("the Raft store failed: {reason}").into(),

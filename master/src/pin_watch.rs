@@ -6,12 +6,14 @@ use crate::{
     placement::{pin_rollout, pin_view},
     waiters::Seen,
 };
-use mooncake_runtime::pacing::Pacing;
+use mooncake_runtime::{
+    pacing::Pacing,
+    task::{spawn, spawn_blocking},
+};
 use mooncake_state::State;
 use std::{sync::Arc, time::Duration};
 use tokio::{
     sync::watch,
-    task::spawn_blocking,
     time::{Instant, sleep, timeout},
 };
 
@@ -41,7 +43,7 @@ pub(crate) async fn changed(ctx: &Arc<MasterContext>, name: &str, since: Option<
     let mut seen = {
         let mut watchers = ctx.pin_watchers.lock();
         if watchers.is_empty() {
-            tokio::spawn(run(ctx.clone()));
+            spawn(run(ctx.clone()));
         }
         let sender = watchers
             .entry(name.to_owned())

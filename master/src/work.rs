@@ -2,6 +2,7 @@
 
 use crate::problem::ApiError;
 use mooncake_proto::api::ProblemCode;
+use mooncake_runtime::task::spawn_blocking;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
@@ -93,7 +94,7 @@ pub(crate) async fn at_most<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {
     let permit = slots.acquire_owned().await.expect("never closed");
-    let done = tokio::task::spawn_blocking(move || {
+    let done = spawn_blocking(move || {
         let _permit = permit;
         work()
     });

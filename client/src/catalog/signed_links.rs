@@ -3,7 +3,7 @@
 
 use crate::{signatures::Verifier, store::LocalCopy};
 use mooncake_proto::pb::session as pb;
-use mooncake_runtime::backoff;
+use mooncake_runtime::{backoff, task::boxed};
 use parking_lot::Mutex;
 use std::{
     collections::HashMap,
@@ -82,7 +82,7 @@ impl SignedLinks {
         let refused = was_refused.clone();
         let (verifier, passed, result) = (self.verifier.clone(), self.passed.clone(), has_passed.clone());
         let (pin, origin, weak) = (link.name.clone(), link.origin.clone(), Arc::downgrade(copy));
-        let task = self.runtime.spawn(async move {
+        let task = self.runtime.spawn(boxed(async move {
             let mut failures = 0;
             while let Some(copy) = weak.upgrade() {
                 let Err(failure) = verifier.accepts(&copy, &origin).await else {
@@ -98,7 +98,7 @@ impl SignedLinks {
                 failures += 1;
                 sleep(backoff::delay(failures, FIRST_RECHECK, MAX_RECHECK)).await;
             }
-        });
+        }));
         Check {
             link: link.clone(),
             copy: Arc::downgrade(copy),

@@ -14,6 +14,7 @@ use mooncake_proto::{
     pb::session as pb,
     pb::session::request::Body,
 };
+use mooncake_runtime::task::spawn;
 use prost::Message;
 use std::{
     sync::Arc,
@@ -179,7 +180,7 @@ impl Executor {
         let summary = (!inspect.with_manifest).then(|| {
             let (copy, shared) = (copy.clone(), shared.clone());
             // The read continues after the timeout, so that the next request finds the result.
-            let read = tokio::spawn(async move {
+            let read = spawn(async move {
                 let _summary_slot = shared.summaries.try_acquire().ok()?;
                 let _slot = shared.inspections.acquire().await;
                 blocking(move || copy.summary()).await.ok()?

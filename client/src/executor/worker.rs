@@ -12,6 +12,7 @@ use crate::{
     transport::PeerAddress,
 };
 use mooncake_proto::{ids::ModelRef, manifest::Seal};
+use mooncake_runtime::task::spawn;
 use parking_lot::Mutex;
 use std::{collections::VecDeque, path::PathBuf, sync::Arc};
 use tokio::{
@@ -343,7 +344,7 @@ impl Worker {
             cancel,
             peers,
             seal,
-            handle: tokio::spawn(task.run(work)),
+            handle: spawn(task.run(work)),
         });
     }
 

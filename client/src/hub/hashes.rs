@@ -14,6 +14,7 @@ use crate::{
 };
 use futures_util::{StreamExt, stream};
 use mooncake_proto::digest::Digest;
+use mooncake_runtime::task::spawn;
 use parking_lot::Mutex;
 use std::{
     collections::{HashMap, HashSet},
@@ -125,7 +126,7 @@ impl Hashes {
         let mut running = self.running.lock();
         let (started, end) = running.entry(copy.id).or_insert_with(|| {
             let end = watch::Sender::new(());
-            tokio::spawn(self.clone().run(copy.clone(), missing, end.clone()));
+            spawn(self.clone().run(copy.clone(), missing, end.clone()));
             (Instant::now(), end)
         });
         Some(Pending {

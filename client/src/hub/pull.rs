@@ -12,6 +12,7 @@ use mooncake_proto::{
     ids::{MAX_MODEL_COMPONENT_BYTES, ModelRef},
     pb::session::{self as pb, PullKind},
 };
+use mooncake_runtime::task::spawn;
 use std::{
     collections::HashMap,
     sync::Arc,
@@ -135,7 +136,7 @@ impl Hub {
         let (done, outcome) = watch::channel(None);
         open.insert(key.clone(), outcome.clone());
         let hub = self.clone();
-        tokio::spawn(async move {
+        spawn(async move {
             let pb::Pull {
                 repo, revision, path, ..
             } = &request;

@@ -31,6 +31,7 @@ use mooncake_proto::{
     pb::session as pb,
 };
 use mooncake_rdma::Rdma;
+use mooncake_runtime::task::spawn_blocking;
 use mooncake_tls::Identity;
 use std::{
     net::SocketAddr,
@@ -150,7 +151,7 @@ impl Startup {
             let (store_options, resources) = (config.store(), resources.clone());
             move || Store::new(store_options, resources).inspect(Store::wait_for_rereads)
         };
-        let store = tokio::task::spawn_blocking(open)
+        let store = spawn_blocking(open)
             .await?
             .with_context(|| format!("cannot use --root {}", config.flags.root.display()))?;
         tracing::info!(
@@ -161,7 +162,7 @@ impl Startup {
             tracing::info!("no --allow-source: this node reads no source, it only receives from other nodes");
         }
         let (root, tls) = (store.root().to_owned(), config.tls().cloned());
-        let revocations = tokio::task::spawn_blocking(move || Revocations::load(&root, tls)).await?;
+        let revocations = spawn_blocking(move || Revocations::load(&root, tls)).await?;
         Ok(Self {
             node_id,
             revocations,
@@ -235,7 +236,7 @@ impl Startup {
         };
         let (store, hub_cache) = (self.store.clone(), serving.hub_cache);
         let verifier = Verifier::new(config.allow.trust().clone(), &config.limits);
-        let (policy, publisher) = tokio::task::spawn_blocking(move || {
+        let (policy, publisher) = spawn_blocking(move || {
             let policy = Policy::load(store.root(), admission);
             (
                 policy.clone(),
@@ -281,7 +282,7 @@ impl Startup {
         );
         let reports = executor.reports().clone();
         let open = move || Hub::new(store, publisher, leader, reports, pull_through, access_log);
-        let hub = tokio::task::spawn_blocking(open).await?;
+        let hub = spawn_blocking(open).await?;
         self.tasks
             .spawn("hub endpoint", hub.serve(listener, self.config.tls().cloned()));
         Ok(())
@@ -443,7 +444,7 @@ async fn start_rdma(
     let Some(config) = config else {
         return Ok((None, TransportStatus::default()));
     };
-    let started = tokio::task::spawn_blocking(move || Rdma::start(config));
+    let started = spawn_blocking(move || Rdma::start(config));
     let rdma = started
         .await?
         .context("cannot start the thread that monitors RDMA devices")?;

@@ -1,6 +1,7 @@
 //! Supervises the tasks that must run for as long as the node does.
 
 use anyhow::anyhow;
+use mooncake_runtime::task::boxed;
 use std::collections::HashMap;
 use tokio::task::{Id, JoinSet};
 use tokio_util::sync::CancellationToken;
@@ -30,7 +31,7 @@ impl Tasks {
         task: impl Future<Output = anyhow::Result<()>> + Send + 'static,
     ) {
         let task = self.stop.clone().run_until_cancelled_owned(task);
-        let handle = self.running.spawn(async { task.await.unwrap_or(Ok(())) });
+        let handle = self.running.spawn(boxed(async { task.await.unwrap_or(Ok(())) }));
         self.names.insert(handle.id(), name);
     }
 
@@ -40,10 +41,10 @@ impl Tasks {
         name: &'static str,
         task: impl Future<Output = ()> + Send + 'static,
     ) {
-        let handle = self.running.spawn(async {
+        let handle = self.running.spawn(boxed(async {
             task.await;
             Ok(())
-        });
+        }));
         self.names.insert(handle.id(), name);
     }
 

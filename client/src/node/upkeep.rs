@@ -1,6 +1,7 @@
 //! Periodic work on the store: watching its identity and free space, and expiring staging.
 
 use crate::{executor::Executor, session::Status, store::Store};
+use mooncake_runtime::task::spawn_blocking;
 use std::{
     sync::{
         Arc,
@@ -32,7 +33,7 @@ pub(super) async fn watch_store(store: Store, free_bytes: Arc<AtomicU64>) -> any
                 .map(|bytes| if disk.is_writable() { bytes } else { 0 });
             anyhow::Ok((available, disk.deficit_bytes()))
         };
-        let (available, deficit_bytes) = tokio::task::spawn_blocking(sample).await??;
+        let (available, deficit_bytes) = spawn_blocking(sample).await??;
         if let Ok(available) = available {
             free_bytes.store(available, Ordering::Relaxed);
         }
@@ -61,9 +62,7 @@ pub(super) async fn expire(
         }
         let (store, executor) = (store.clone(), executor.clone());
         // `expire_staging` logs what it removes.
-        let _ =
-            tokio::task::spawn_blocking(move || store.expire_staging(max_age, |model| executor.wants(model)))
-                .await;
+        let _ = spawn_blocking(move || store.expire_staging(max_age, |model| executor.wants(model))).await;
     }
 }
 

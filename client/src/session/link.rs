@@ -21,6 +21,7 @@ use mooncake_proto::{
         node_session_client::NodeSessionClient,
     },
 };
+use mooncake_runtime::task::{boxed, spawn, spawn_blocking};
 use std::{
     error::Error,
     io,
@@ -212,13 +213,13 @@ pub(super) async fn run(
     blobs.restart();
     fixed.round_trips.restart();
     let (free_bytes, round_trips) = (fixed.free_bytes.clone(), fixed.round_trips.clone());
-    let _heart = AbortOnDropHandle::new(tokio::spawn(heart(beats, interval, free_bytes, round_trips)));
+    let _heart = AbortOnDropHandle::new(spawn(heart(beats, interval, free_bytes, round_trips)));
     let (mut requests, responses) = Requests::new(fixed.executor.clone(), fixed.main.clone());
-    let mut pump = AbortOnDropHandle::new(fixed.main.spawn(pump(
+    let mut pump = AbortOnDropHandle::new(fixed.main.spawn(boxed(pump(
         fixed.facts.clone(),
         responses,
         data.clone(),
-    )));
+    ))));
     let engines = super::pump::list(
         fixed.leader.engines.shown.subscribe(),
         pb::node_frame::Body::Engines,
@@ -243,10 +244,9 @@ pub(super) async fn run(
     let downlink = &fixed.facts.store.resources().downlink;
     // Clear the transfer ranks, because those from the previous session may be out of date.
     downlink.set_levels(Vec::new());
-    let _lists =
-        AbortOnDropHandle::new(fixed.main.spawn(async {
-            ((), (), (), (), ()) = tokio::join!(engines, passed_over, links, awaited, stored)
-        }));
+    let _lists = AbortOnDropHandle::new(fixed.main.spawn(boxed(async {
+        ((), (), (), (), ()) = tokio::join!(engines, passed_over, links, awaited, stored)
+    })));
     let silence = (interval * SILENT_INTERVALS).max(LEAST_SILENCE);
     let mut deadline = Instant::now() + silence;
     let mut takeover = std::pin::pin!(masters.registered(address, &welcome));
@@ -505,7 +505,7 @@ async fn ask<T: Send + 'static>(
 ) -> Option<T> {
     let answer = async {
         let turn = turn.clone().acquire_owned().await.ok()?;
-        let asked = tokio::task::spawn_blocking(move || {
+        let asked = spawn_blocking(move || {
             let answer = question();
             drop(turn);
             answer

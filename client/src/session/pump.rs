@@ -12,6 +12,7 @@ use crate::{
 };
 use bytes::Bytes;
 use mooncake_proto::{failure::Code, ids::ModelRef, pb::session as pb, pb::session::node_frame::Body};
+use mooncake_runtime::task::spawn_blocking;
 use prost::Message;
 use serde::Serialize;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -73,7 +74,7 @@ pub(crate) async fn pump(
             holdings_due = None;
             holdings_changed.borrow_and_update();
             let store = facts.store.clone();
-            let Ok(now) = tokio::task::spawn_blocking(move || inventory(&store)).await else {
+            let Ok(now) = spawn_blocking(move || inventory(&store)).await else {
                 return;
             };
             let changed = difference(&mut said, now);

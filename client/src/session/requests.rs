@@ -7,6 +7,7 @@ use mooncake_proto::{
     MAX_NODE_REQUESTS, MAX_SESSION_FRAME_BYTES, failure::Code, pb::session as pb,
     pb::session::node_frame::Body,
 };
+use mooncake_runtime::task::boxed;
 use std::{collections::HashMap, panic::AssertUnwindSafe, time::Duration};
 use tokio::{
     runtime::Handle,
@@ -28,7 +29,7 @@ pub(super) struct Requests {
 impl Requests {
     pub(super) fn new(executor: Executor, runtime: Handle) -> (Self, mpsc::Receiver<Body>) {
         let (out, frames) = mpsc::channel(MAX_NODE_REQUESTS);
-        let _relay = AbortOnDropHandle::new(runtime.spawn(relay(executor.clone(), out.clone())));
+        let _relay = AbortOnDropHandle::new(runtime.spawn(boxed(relay(executor.clone(), out.clone()))));
         (
             Self {
                 executor,
@@ -54,7 +55,7 @@ impl Requests {
             return;
         }
         let (executor, out) = (self.executor.clone(), self.out.clone());
-        let task = self.runtime.spawn(async move {
+        let task = self.runtime.spawn(boxed(async move {
             let is_check = matches!(body, Some(pb::request::Body::Check(_)));
             let progress = watch::Sender::new(());
             let result = tokio::select! {
@@ -80,7 +81,7 @@ impl Requests {
                     return;
                 }
             }
-        });
+        }));
         self.running.insert(id, AbortOnDropHandle::new(task));
     }
 }

@@ -17,6 +17,7 @@ use mooncake_proto::{
     failure::Code,
     manifest::{BlockMap, Manifest, Sources, ValidateOptions, root, validate_manifest},
 };
+use mooncake_runtime::task::boxed;
 use std::sync::Arc;
 use tokio::task::JoinSet;
 
@@ -90,7 +91,9 @@ async fn read_all(context: Arc<Context>, manifest: &Manifest, sources: &Sources)
             finished(running.join_next().await.expect("not empty"))?;
         }
         let context = context.clone();
-        running.spawn(async move { backends::open(&file.location)?.fetch(&context, &file).await });
+        running.spawn(boxed(async move {
+            backends::open(&file.location)?.fetch(&context, &file).await
+        }));
     }
     while let Some(result) = running.join_next().await {
         finished(result)?;

@@ -19,6 +19,7 @@ use mooncake_proto::{
     failure::Code,
     manifest::{Checksum, Manifest},
 };
+use mooncake_runtime::task::{boxed, spawn_blocking};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::{
@@ -185,7 +186,7 @@ impl Context {
         let limit = self.config.no_progress_timeout;
         let permit = self.buffers.call(limit).await;
         let permit = permit.map_err(|Stuck| file.starved("I/O slots", limit))?;
-        let call = tokio::task::spawn_blocking(move || {
+        let call = spawn_blocking(move || {
             let result = work();
             drop(permit);
             result
@@ -246,17 +247,17 @@ impl Context {
         write: impl FnOnce() -> Result<(), TaskFailure> + Send + 'static,
     ) -> Writing {
         let (sink, hashers) = (self.sink.clone(), self.shared.hashers.clone());
-        let handle = self.tracker.spawn(async move {
+        let handle = self.tracker.spawn(boxed(async move {
             let slot = match &sink {
                 Sink::Copy(copy) => Either::Left(copy.write_slot(true).await),
                 Sink::Digests(_) => Either::Right(shared::permit(&hashers).await),
             };
-            let work = tokio::task::spawn_blocking(move || {
+            let work = spawn_blocking(move || {
                 let _slot = slot;
                 write()
             });
             finished(work.await)
-        });
+        }));
         Writing(handle)
     }
 

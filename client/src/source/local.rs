@@ -19,6 +19,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use mooncake_model_files::{Entry, Filter};
 use mooncake_proto::{failure::Code, manifest::BlockRange};
+use mooncake_runtime::task::{boxed, spawn, spawn_blocking};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 use std::{
     collections::VecDeque,
@@ -224,12 +225,12 @@ impl Drop for Source {
             return drop(file);
         };
         let turns = self.turns.clone();
-        runtime.spawn(async move {
+        runtime.spawn(boxed(async move {
             let turn = turns.call_eventually().await;
-            let closed = tokio::task::spawn_blocking(move || drop((file, turn)));
+            let closed = spawn_blocking(move || drop((file, turn)));
             // The task cannot panic. If the runtime is shutting down, the file is closed when the process exits.
             let _ = closed.await;
-        });
+        }));
     }
 }
 
@@ -329,7 +330,7 @@ async fn copy_blocks(
             context.config.download.wait(range.len.into()).await;
             // Buffers are taken in order, so that a block never waits for one that a later block holds.
             let buffer = context.local_buffer(file).await?;
-            let task = tokio::spawn(read_block(
+            let task = spawn(read_block(
                 context.clone(),
                 file.clone(),
                 source.clone(),

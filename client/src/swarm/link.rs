@@ -22,6 +22,7 @@ use mooncake_proto::{
     digest::{Algorithm, Digest},
     pb::peer as pb,
 };
+use mooncake_runtime::task::spawn;
 use parking_lot::Mutex;
 use pb::peer_message::Body;
 use prost::{Message, bytes::Bytes};
@@ -241,7 +242,7 @@ impl Link {
         let Connection { sender, receiver, .. } = connection;
         let (reader, writer) = (shared.clone(), shared.clone());
         let write_ended = ended.clone();
-        tokio::spawn(async move {
+        spawn(async move {
             let why = tokio::select! {
                 () = write_ended.cancelled() => return,
                 result = write(sender, queue, writer.transport == TCP) => result,
@@ -251,7 +252,7 @@ impl Link {
             writer.state.lock().dead.get_or_insert(why);
             write_ended.cancel();
         });
-        tokio::spawn(async move {
+        spawn(async move {
             let _slot = slot;
             reader.fail(read(&reader, receiver, &ended).await).await;
             ended.cancel();
@@ -375,7 +376,7 @@ impl Link {
         }));
         // The fetch disconnects from this peer next. Closing the connection now would discard the report.
         let link = self.clone();
-        tokio::spawn(async move {
+        spawn(async move {
             tokio::time::sleep(REPORT_LINGER).await;
             drop(link);
         });

@@ -17,6 +17,7 @@ use mooncake_proto::{
     failure::Code,
     manifest::{Seal, root},
 };
+use mooncake_runtime::task::boxed;
 use std::{collections::BTreeSet, io, sync::Arc, time::Instant};
 
 /// A digest list that is being fetched from a peer.
@@ -138,7 +139,7 @@ impl Fetch {
     /// Runs a verification step on a blocking thread, once the node's limit on concurrent steps allows it.
     fn spawn_proof(&mut self, step: impl FnOnce() -> Done + Send + 'static) {
         let (turns, on_disk) = (self.swarm.proofs.clone(), self.on_disk.clone());
-        self.tasks.spawn(async move {
+        self.tasks.spawn(boxed(async move {
             let turn = turns.acquire_owned().await.expect("never closed");
             let step = on_disk.spawn_blocking(move || {
                 let done = step();
@@ -146,7 +147,7 @@ impl Fetch {
                 done
             });
             step.await.expect("a step of the proof does not panic")
-        });
+        }));
     }
 
     /// Starts fetching the digest list from a responsive peer that reports the seal's root, if there is one.

@@ -40,6 +40,7 @@ use mooncake_proto::{
     ids::ModelRef,
     pb::{peer as pb, session::DigestAlgorithm},
 };
+use mooncake_runtime::task::boxed;
 use parking_lot::Mutex;
 use pb::peer_message::Body;
 use prost::{Message, bytes::Bytes};
@@ -262,12 +263,12 @@ impl Server {
                         continue;
                     };
                     let (server, stop) = (self.clone(), cancel.child_token());
-                    tasks.spawn(async move {
+                    tasks.spawn(boxed(async move {
                         tokio::select! {
                             () = stop.cancelled() => {}
                             () = server.accept(stream, from, slot, handshake) => {}
                         }
-                    });
+                    }));
                 }
                 Err(error) => {
                     // Out of file descriptors, or a connection reset in the backlog. Neither is fatal for the listener.
@@ -444,13 +445,13 @@ impl Server {
         }
         log.lock().connect(peer.id);
         let (server, peer) = (self.clone(), peer.clone());
-        announcers.spawn(async move {
+        announcers.spawn(boxed(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
                 // An error means that the connection closed, which its reader also detects.
                 _ = server.announce(&peer, subscribe.subscription, wanted) => {}
             }
-        });
+        }));
         Ok(())
     }
 
@@ -515,9 +516,9 @@ impl Server {
                             let held = (active, room.unwrap_or_default());
                             if let Some(mut sender) = sender.fork() {
                                 let (server, peer) = (self.clone(), peer.clone());
-                                forked.spawn(
-                                    async move { server.upload(&peer, &mut sender, next, held).await },
-                                );
+                                forked.spawn(boxed(async move {
+                                    server.upload(&peer, &mut sender, next, held).await
+                                }));
                             } else {
                                 self.upload(peer, &mut sender, next, held).await?;
                             }

@@ -33,6 +33,7 @@ use mooncake_rdma::{
     device::Device,
     rail::{PortInfo, RailEnd},
 };
+use mooncake_runtime::task::spawn_blocking;
 use mooncake_tls::WriteHalf;
 use parking_lot::Mutex;
 use prost::Message;
@@ -116,7 +117,7 @@ impl Fabric {
         let kernel = self.kernel.clone();
         let done = async {
             let turn = kernel.acquire_owned().await.map_err(io::Error::other)?;
-            let called = tokio::task::spawn_blocking(move || {
+            let called = spawn_blocking(move || {
                 let result = call();
                 drop(turn);
                 result

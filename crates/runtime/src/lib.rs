@@ -1,4 +1,4 @@
-//! Configuration, units, logging, signals and the rules for callers without a token, shared by all programs.
+//! Configuration, units, logging, signals, tasks and the rules for callers without a token, shared by all programs.
 
 pub mod anonymous;
 pub mod atomic_file;
@@ -11,6 +11,7 @@ pub mod listen;
 pub mod logging;
 pub mod pacing;
 pub mod process;
+pub mod task;
 pub mod tls;
 pub mod units;
 mod version;

@@ -8,6 +8,7 @@ use mooncake_proto::api::{
     MasterProblem, MemberView, NodeEntry, NodeList, NodeStatus, PinList, Role, TokenLimits, TokenList,
 };
 use mooncake_proto::dns;
+use mooncake_runtime::task::spawn;
 use serde::Deserialize;
 use std::{collections::HashMap, io, sync::Arc, time::Duration};
 use tokio::sync::Semaphore;
@@ -243,7 +244,7 @@ async fn visit<T, F: Future<Output: Send> + Send + 'static>(
             target.ok_or_else(|| ProbeError::Unreachable("invalid address".into())),
         );
         let slots = slots.clone();
-        tasks.push(tokio::spawn(async move {
+        tasks.push(spawn(async move {
             let _slot = slots.acquire().await;
             probe.await
         }));

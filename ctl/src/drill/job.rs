@@ -20,6 +20,7 @@ use mooncake_proto::{
     ids::{JobId, NodeId},
     labels::Location,
 };
+use mooncake_runtime::task::spawn_blocking;
 use std::{
     cell::Cell,
     future::pending,
@@ -27,7 +28,7 @@ use std::{
     time::{Duration, Instant},
 };
 use tempfile::TempDir;
-use tokio::{task::spawn_blocking, time::sleep};
+use tokio::time::sleep;
 
 const FILES: [&str; 2] = ["before.bin", "during.bin"];
 const FILE_BYTES: usize = 4 << 20;

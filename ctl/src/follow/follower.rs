@@ -18,7 +18,7 @@ use mooncake_proto::{
     ids::ModelRef,
     text::cut,
 };
-use mooncake_runtime::backoff;
+use mooncake_runtime::{backoff, task::spawn};
 use std::{
     future::pending,
     time::{Duration, Instant},
@@ -261,7 +261,7 @@ impl<'a> Follower<'a> {
             && (self.turn.is_on_trial() || self.health.is_check_due(started))
         {
             let server = self.engine.server().cloned();
-            let check = tokio::spawn(async move {
+            let check = spawn(async move {
                 let result = match server {
                     Some(server) => server.check_health().await,
                     None => Ok(()),

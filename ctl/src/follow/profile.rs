@@ -11,6 +11,7 @@ mod tests;
 use crate::safetensors::{Tensor, header};
 use mooncake_model_files::{Filter, is_incomplete, walk};
 use mooncake_proto::{digest::Digest, text::cut};
+use mooncake_runtime::task::spawn_blocking;
 use serde_json::{Value, json};
 use startup::StartupFiles;
 use std::{
@@ -118,7 +119,7 @@ impl Profile {
     /// Reads a version's profile. Fails if the directory does not hold a complete model.
     pub(super) async fn read(directory: &Path) -> Result<Self, String> {
         let directory = directory.to_owned();
-        let read = tokio::task::spawn_blocking(move || Self::read_now(&directory));
+        let read = spawn_blocking(move || Self::read_now(&directory));
         read.await.map_err(|error| error.to_string())?
     }
 

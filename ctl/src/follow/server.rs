@@ -11,7 +11,7 @@ use super::{
 use crate::error::Failure;
 use mooncake_api_client::http;
 use mooncake_proto::text::cut;
-use mooncake_runtime::input;
+use mooncake_runtime::{input, task::spawn};
 use reqwest::{Client, RequestBuilder, Response};
 use serde_json::{Value, json};
 use std::{path::Path, time::Duration};
@@ -466,7 +466,7 @@ impl Server {
             .post(self.route(route))
             .json(&body)
             .timeout(limit.saturating_add(OVERDUE_TIMEOUT));
-        let sending = AbortOnDropHandle::new(tokio::spawn(authorized(request, self.write_key()).send()));
+        let sending = AbortOnDropHandle::new(spawn(authorized(request, self.write_key()).send()));
         let sent = timeout(limit, overdue.insert(sending))
             .await
             .map_err(|_| timed_out())?;

@@ -6,6 +6,7 @@ use mooncake_proto::{
     names::{Entry, NodeCatalog},
     text::{escape, escape_json},
 };
+use mooncake_runtime::task::spawn_blocking;
 use std::{
     collections::BTreeSet,
     fs::File,
@@ -85,7 +86,7 @@ impl Store {
                 .ok()
                 .filter(|file| file.lock_shared().is_ok())
         };
-        let lock = tokio::task::spawn_blocking(lock).await.ok().flatten();
+        let lock = spawn_blocking(lock).await.ok().flatten();
         Version {
             model: entry.model.clone(),
             path,

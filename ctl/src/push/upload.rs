@@ -15,6 +15,7 @@ use mooncake_proto::{
     manifest::BLOCK_SIZE_RANGE,
     text::chain,
 };
+use mooncake_runtime::task::spawn_blocking;
 use reqwest::{Client, RequestBuilder, Response};
 use std::{
     collections::VecDeque,
@@ -29,7 +30,6 @@ use std::{
 };
 use tokio::{
     sync::{Notify, Semaphore, watch},
-    task::spawn_blocking,
     time::sleep,
 };
 use url::Url;

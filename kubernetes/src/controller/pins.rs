@@ -16,6 +16,7 @@ use kube::{
 };
 use mooncake_api_client::Error;
 use mooncake_proto::api::{Fleet, Labels, NodeStatus, PinApplied, PinDetails, ProblemCode, WarningCode};
+use mooncake_runtime::task::spawn;
 use serde_json::json;
 use std::{
     collections::{HashMap, HashSet},
@@ -286,7 +287,7 @@ async fn report(ctx: Context, mut pin: Pin, status: Status) -> anyhow::Result<()
     };
     // Use a separate task, because the round that sees the new status cancels this function, and the event must not be
     // lost.
-    tokio::spawn(tokio::time::timeout(WRITES.timeout, write)).await??
+    spawn(tokio::time::timeout(WRITES.timeout, write)).await??
 }
 
 async fn notify(ctx: &Context, pin: &Pin, kind: EventType, reason: &str, text: &str) {

@@ -1,7 +1,7 @@
 //! Background work that each round of the controller asks for again, for as long as it is needed.
 
 use futures_util::FutureExt;
-use mooncake_runtime::backoff;
+use mooncake_runtime::{backoff, task::spawn};
 use std::{
     collections::HashMap,
     hash::{DefaultHasher, Hash, Hasher},
@@ -104,7 +104,7 @@ impl Tasks {
         if task.running.is_none() && now >= task.next_start {
             let (slots, work) = (self.slots.clone(), work());
             task.error = None;
-            task.running = Some(tokio::spawn(async move {
+            task.running = Some(spawn(async move {
                 let _slot = slots.acquire().await?;
                 timeout(limits.timeout, work).await?
             }));

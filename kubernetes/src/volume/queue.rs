@@ -1,8 +1,9 @@
 //! Runs the blocking changes of mounts and leases one at a time.
 
 use super::mounts::{Mounts, Target};
+use mooncake_runtime::task::spawn_blocking;
 use std::{io, sync::Arc, time::Duration};
-use tokio::{sync::Mutex, task::spawn_blocking, time::timeout};
+use tokio::{sync::Mutex, time::timeout};
 
 /// An unmount waits this long for anything that uses the store, whose drive may hang.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -17,6 +17,7 @@
 //! - A packet filter that rejects the connections of a minority convinces only that minority.
 //! - A filter on the leader's own port does not close the connections that carry its heartbeats.
 
+use mooncake_runtime::task;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
@@ -251,7 +252,7 @@ impl Attempts {
 
 /// Spawns a task that attempts an early election when the leader's connections close. It runs until Raft shuts down.
 pub(crate) fn spawn(monitor: LeaderMonitor, peers: Arc<Peers>) {
-    tokio::spawn(async move {
+    task::spawn(async move {
         let mut metrics = monitor.raft.metrics();
         let mut open = monitor.inbound.subscribe();
         let mut attempts = Attempts::default();

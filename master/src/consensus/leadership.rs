@@ -1,5 +1,6 @@
 //! Publishes leadership changes.
 
+use mooncake_runtime::task;
 use std::sync::{Arc, atomic::Ordering};
 use std::time::{Duration, Instant};
 
@@ -65,7 +66,7 @@ pub(crate) fn spawn(raft: &MasterRaft, reader: StateReader, shared: Arc<Shared>)
     let mut newest_leader = shared.newest_leader.subscribe();
     let (leadership_tx, leadership) = watch::channel(Leadership::default());
     let (stopped_tx, stopped) = watch::channel(None);
-    tokio::spawn(async move {
+    task::spawn(async move {
         let mut elected: Option<(u64, Instant)> = None;
         let mut served_term = None;
         loop {

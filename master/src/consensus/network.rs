@@ -4,6 +4,7 @@
 //! sent in frames of [`SNAPSHOT_FRAME_BYTES`]; every call has a timeout; an unreachable or refusing peer never counts
 //! as a granted vote. The heartbeat rate does not depend on a peer's latency.
 
+use mooncake_runtime::task::spawn_blocking;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -442,8 +443,7 @@ fn snapshot_frames(
                 return None;
             }
             let reader = data.clone();
-            let read =
-                tokio::task::spawn_blocking(move || reader.read_at(offset, SNAPSHOT_FRAME_BYTES)).await;
+            let read = spawn_blocking(move || reader.read_at(offset, SNAPSHOT_FRAME_BYTES)).await;
             let bytes = match read {
                 Ok(Ok(bytes)) if !bytes.is_empty() => bytes,
                 Ok(Ok(_)) => return None,

@@ -4,6 +4,7 @@
 //! acknowledged before it began. No clock or lease is involved. Only one round runs at a time; readers that arrive
 //! meanwhile share the next.
 
+use mooncake_runtime::task::spawn;
 use std::time::Duration;
 
 use mooncake_raft_store::TypeConfig;
@@ -33,7 +34,7 @@ impl Reads {
         let (queue, mut waiting) = mpsc::channel::<oneshot::Sender<Answer>>(MAX_WAITING);
         // Injected bug for tests: skips the quorum check.
         let unasked = mooncake_raft_store::sabotage::is_broken("skip_read_index");
-        tokio::spawn(async move {
+        spawn(async move {
             let mut batch = Vec::new();
             while waiting.recv_many(&mut batch, MAX_WAITING).await > 0 {
                 batch.retain(|waiter| !waiter.is_closed());

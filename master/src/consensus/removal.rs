@@ -13,6 +13,7 @@
 //! lists it. It trusts the committed membership of a leader of its own term or later. This is safe for a joining master
 //! whose log lacks its addition: every leader that can have contacted it lists it.
 
+use mooncake_runtime::task::spawn;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, atomic::Ordering};
 use std::time::Duration;
@@ -64,7 +65,7 @@ fn write_note(data_dir: &Path, text: &str) -> std::io::Result<()> {
 /// `pristine` means that the data directory was empty at startup, so it cannot have belonged to a member.
 pub(crate) fn watch(handle: Handle, data_dir: PathBuf, pristine: bool) -> watch::Receiver<Option<Arc<str>>> {
     let (removed_tx, removed) = watch::channel(None);
-    tokio::spawn(async move {
+    spawn(async move {
         let mut dismissed = handle.inner.shared.dismissed.subscribe();
         let reason = tokio::select! {
             reason = wait(&handle, pristine) => reason,

@@ -4,6 +4,7 @@
 //! not the connection's, or in a call that names another disk. So a wiped master cannot vote or acknowledge under its old
 //! id. The caller need not be in this master's membership, which may be outdated: only a member knows this disk's id.
 
+use mooncake_runtime::task::{spawn, spawn_blocking};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -158,7 +159,7 @@ impl Service {
             // openraft still needs the heartbeat, for its election timer and commit index.
             let (raft, stored) = (self.raft.clone(), append.prev_log_id);
             if has_quorum {
-                tokio::spawn(async move { raft.append_entries(append).await });
+                spawn(async move { raft.append_entries(append).await });
             }
             return Ok(Ok(stored));
         }
@@ -286,7 +287,7 @@ fn judge(
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> Result<T, Status> {
-    match tokio::task::spawn_blocking(work).await {
+    match spawn_blocking(work).await {
         Ok(Ok(value)) => Ok(value),
         Ok(Err(error)) if error.kind() == std::io::ErrorKind::InvalidData => {
             Err(Status::data_loss(error.to_string()))
@@ -463,7 +464,7 @@ impl raft_server::Raft for Service {
         let (applied_index, state_digest) = if request.get_ref().with_state_digest {
             let reader = self.reader.clone();
             // The digest covers the whole state, and Raft's async threads must stay free for heartbeats.
-            tokio::task::spawn_blocking(move || {
+            spawn_blocking(move || {
                 let (index, state) = {
                     let applied = reader.read();
                     (applied.index(), applied.machine.state().clone())

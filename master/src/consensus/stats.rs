@@ -1,5 +1,6 @@
 //! Measurements of the log and the data directory. Reading them never waits for the disk.
 
+use mooncake_runtime::task::spawn_blocking;
 use prometheus_client::{
     metrics::{
         gauge::Gauge,
@@ -48,7 +49,7 @@ impl Stats {
     pub(super) async fn sample_size(self) {
         loop {
             let data_dir = self.data_dir.clone();
-            if let Ok(bytes) = tokio::task::spawn_blocking(move || size(&data_dir)).await {
+            if let Ok(bytes) = spawn_blocking(move || size(&data_dir)).await {
                 self.data_bytes.set(bytes as i64);
             }
             tokio::time::sleep(SIZE_INTERVAL).await;

@@ -3,6 +3,7 @@
 //!
 //! A master that holds the cluster version reports that in its response to each probe.
 
+use mooncake_runtime::task::spawn_blocking;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,7 +41,7 @@ pub(crate) async fn run(handle: Handle) {
         complete_change(&handle).await;
         // Read on a blocking thread, so that a stuck state machine does not block another of Raft's threads.
         let reader = handle.clone();
-        if let Ok(state) = tokio::task::spawn_blocking(move || reader.state()).await {
+        if let Ok(state) = spawn_blocking(move || reader.state()).await {
             raise_version(&handle, state.cluster_version()).await;
             if state.identity().is_empty() {
                 let disk_ids = handle

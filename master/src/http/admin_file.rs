@@ -2,7 +2,10 @@
 
 use crate::context::MasterContext;
 use mooncake_proto::digest::Digest;
-use mooncake_runtime::input::read_text;
+use mooncake_runtime::{
+    input::read_text,
+    task::{spawn, spawn_blocking},
+};
 use parking_lot::Mutex;
 use std::{
     ops::RangeInclusive,
@@ -47,7 +50,7 @@ impl AdminFile {
             path: self.path,
             last_error: Arc::default(),
         })?;
-        tokio::spawn(
+        spawn(
             ctx.stopping
                 .clone()
                 .run_until_cancelled_owned(reloader.clone().poll()),
@@ -85,7 +88,7 @@ impl Reloader {
         loop {
             tokio::time::sleep(RELOAD_INTERVAL).await;
             let reloader = self.clone();
-            let _ = tokio::task::spawn_blocking(move || reloader.reload()).await;
+            let _ = spawn_blocking(move || reloader.reload()).await;
         }
     }
 }

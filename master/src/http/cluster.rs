@@ -34,6 +34,7 @@ use mooncake_proto::{
     http::LEAST_BYTES_PER_S,
     text::cut,
 };
+use mooncake_runtime::task::spawn;
 use std::time::Duration;
 use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
@@ -251,7 +252,7 @@ async fn snapshot(State(ctx): Context) -> Result<Response, ApiError> {
     let (index, size_bytes) = (made.index, made.size_bytes);
     tracing::info!(index, size_bytes, "sending a backup");
     let (pieces, stream) = mpsc::channel::<Result<Bytes, !>>(2);
-    tokio::spawn(async move {
+    spawn(async move {
         let _permit = permit;
         if let Err(why) = send(made.pieces(), size_bytes, pieces).await {
             // The caller notices the failure, because the body is shorter than its `Content-Length`.

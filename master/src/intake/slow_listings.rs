@@ -17,6 +17,7 @@ use mooncake_proto::{
     ids::JobId,
     manifest::Faults,
 };
+use mooncake_runtime::task::{boxed, spawn};
 use parking_lot::Mutex;
 use std::{
     collections::HashMap,
@@ -63,7 +64,9 @@ impl Drop for KeepForRetry {
             running.delivered.is_cancelled(),
             tokio::runtime::Handle::try_current(),
         ) {
-            runtime.spawn(async move { timeout(RETRY_WAIT, running.delivered.cancelled()).await });
+            runtime.spawn(boxed(async move {
+                timeout(RETRY_WAIT, running.delivered.cancelled()).await
+            }));
         }
     }
 }
@@ -128,7 +131,7 @@ fn join(
     }
     let (context, proofs, targets) = (ctx.clone(), listings.proofs.clone(), seeding.targets.to_vec());
     let Seeding { named, preferred, .. } = seeding;
-    let task = AbortOnDropHandle::new(tokio::spawn(async move {
+    let task = AbortOnDropHandle::new(spawn(async move {
         let seeding = Seeding {
             named,
             preferred,

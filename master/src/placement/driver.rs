@@ -19,7 +19,10 @@ use mooncake_proto::{
     pb::session as pb,
     pb::session::request::Body,
 };
-use mooncake_runtime::pacing::Pacing;
+use mooncake_runtime::{
+    pacing::Pacing,
+    task::{boxed, spawn_blocking},
+};
 use mooncake_state::{
     Cause, State,
     log::{Entry, Mutation},
@@ -32,7 +35,7 @@ use std::{
 };
 use tokio::{
     sync::Semaphore,
-    task::{JoinError, JoinSet, spawn_blocking},
+    task::{JoinError, JoinSet},
     time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
@@ -146,10 +149,10 @@ pub(crate) async fn run(ctx: &Arc<MasterContext>) {
         for (lane, action) in plan.actions {
             let (driver, state, cancel) = (driver.clone(), previous.clone(), CancellationToken::new());
             cancels.insert(lane.clone(), cancel.clone());
-            tasks.spawn(async move {
+            tasks.spawn(boxed(async move {
                 let outcome = cancel.run_until_cancelled(driver.perform(state, action)).await;
                 (lane, outcome.unwrap_or(Outcome::Interrupted))
-            });
+            }));
         }
 
         let took = started.elapsed();

@@ -8,6 +8,7 @@ use mooncake_proto::{
     ids::{ModelRef, NodeId},
     names::Repository,
 };
+use mooncake_runtime::task::spawn_blocking;
 use mooncake_state::State;
 use prost::Message;
 use std::{collections::VecDeque, sync::Arc};
@@ -62,7 +63,7 @@ impl NodeNames {
             return Some((state, names));
         }
         let node = node.clone();
-        let build = tokio::task::spawn_blocking(move || (Arc::new(Self::build(&state, &node)), state));
+        let build = spawn_blocking(move || (Arc::new(Self::build(&state, &node)), state));
         let (names, state) = build.await.ok()?;
         recent.names.truncate(MAX_RECENT - 1);
         recent.names.push_front(names.clone());

@@ -23,6 +23,7 @@ use mooncake_proto::{
     pb::session as pb,
     pb::session::{master_frame, node_frame, node_session_server as server},
 };
+use mooncake_runtime::task::{boxed, spawn};
 use registration::NoSession;
 use std::{
     collections::VecDeque,
@@ -130,7 +131,7 @@ impl server::NodeSession for Service {
             listings: self.listings.clone(),
             names: self.names.clone(),
         };
-        tokio::spawn(async move {
+        spawn(async move {
             opening.run().await;
             drop(room);
         });
@@ -263,13 +264,13 @@ impl Opening {
                 return;
             }
         }
-        let revocations = tokio::spawn(send_revocations(revocations, self.frames.clone()));
+        let revocations = spawn(send_revocations(revocations, self.frames.clone()));
         self.ctx
             .sessions
             .facts_mut()
             .accept_calls(node, *number, calls.clone());
         self.ctx.sessions.reprobe.notify_one();
-        let beats = tokio::spawn(beat(self.heartbeats.clone(), self.ctx.clone()));
+        let beats = spawn(beat(self.heartbeats.clone(), self.ctx.clone()));
         let sender = OrderSender {
             ctx: self.ctx.clone(),
             node: node.clone(),
@@ -277,14 +278,14 @@ impl Opening {
             frames: self.frames.clone(),
             cancel: self.cancel.clone(),
         };
-        let orders = tokio::spawn(sender.run(order_queue));
-        let policies = tokio::spawn(policy::push(
+        let orders = spawn(sender.run(order_queue));
+        let policies = spawn(policy::push(
             self.ctx.clone(),
             self.names.clone(),
             node.clone(),
             self.frames.clone(),
         ));
-        let levels = tokio::spawn(super::orders::send_levels(
+        let levels = spawn(super::orders::send_levels(
             self.ctx.clone(),
             node.clone(),
             self.frames.clone(),
@@ -402,13 +403,13 @@ impl Opening {
     fn pull(&mut self, node: &NodeId, request: pb::Pull) {
         while self.pulls.try_join_next().is_some() {}
         if self.pulls.len() < MAX_PULLS {
-            self.pulls.spawn(pull::serve(
+            self.pulls.spawn(boxed(pull::serve(
                 self.ctx.clone(),
                 self.listings.clone(),
                 node.clone(),
                 request,
                 self.frames.clone(),
-            ));
+            )));
             return;
         }
         let message = format!("this node is already pulling {MAX_PULLS} models. Try again later");

@@ -14,7 +14,7 @@ use mooncake_proto::{
     api::WaitReason,
     labels::{Distance, Location},
 };
-use mooncake_runtime::backoff;
+use mooncake_runtime::{backoff, task::boxed};
 use std::{
     collections::{BTreeMap, HashMap},
     sync::{Arc, atomic::AtomicU64},
@@ -205,10 +205,10 @@ impl Fetch {
                 .expect("just listed")
                 .contact = Contact::Dialling;
             let swarm = self.swarm.clone();
-            self.tasks.spawn(async move {
+            self.tasks.spawn(boxed(async move {
                 let link = swarm.links.get(&address).await;
                 Done::Dialled { address, link }
-            });
+            }));
         }
     }
 

@@ -8,6 +8,7 @@ use crate::{
     transport::buffer::BlockBuffer,
 };
 use mooncake_proto::digest::Digest;
+use mooncake_runtime::task::boxed;
 use std::{sync::Arc, time::Instant};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -91,7 +92,7 @@ impl Fetch {
         write: impl FnOnce(&Arc<LocalCopy>) -> Done + Send + 'static,
     ) {
         let (copy, on_disk) = (self.copy.clone(), self.on_disk.clone());
-        self.tasks.spawn(async move {
+        self.tasks.spawn(boxed(async move {
             let memory = memory.await;
             let slot = copy.write_slot(false).await;
             let write = on_disk.spawn_blocking(move || {
@@ -99,7 +100,7 @@ impl Fetch {
                 write(&copy)
             });
             write.await.expect("writing a block does not panic")
-        });
+        }));
     }
 
     pub(super) fn batch_written(&mut self, outcomes: Vec<Outcome>) -> Result<(), TaskFailure> {

@@ -5,6 +5,7 @@ use crate::{
     memory::Pool,
     transport::{ConnectError, Connection, PeerAddress, TCP, Transport, rdma::Fabric},
 };
+use mooncake_runtime::task::spawn;
 use parking_lot::Mutex;
 use std::{
     collections::HashMap,
@@ -111,7 +112,7 @@ impl Links {
                 entry: entry.clone(),
                 old: Arc::downgrade(&link),
             };
-            tokio::spawn(search.run(from));
+            spawn(search.run(from));
         }
         Ok(link)
     }
@@ -171,7 +172,7 @@ impl Search {
                 return;
             }
             // Keep the new link open until the users of the old one have moved to it.
-            tokio::spawn(async move {
+            spawn(async move {
                 closed.cancelled().await;
                 tokio::time::sleep(UPGRADE_LINGER).await;
                 drop(better);

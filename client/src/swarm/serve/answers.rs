@@ -6,6 +6,7 @@ use crate::{
     swarm::link::{DIGESTS_PER_FRAME, parse_digests},
 };
 use mooncake_proto::{digest::Digest, pb::peer as pb};
+use mooncake_runtime::task::spawn_blocking;
 use pb::peer_message::Body;
 use prost::bytes::Bytes;
 use std::{collections::VecDeque, io, sync::Arc, time::Duration};
@@ -130,7 +131,7 @@ impl Peer {
             let root = if copy.have_count() == copy.blocks().len() {
                 let copy = copy.clone();
                 let permit = seals.clone().acquire_owned().await.map_err(io::Error::other)?;
-                let seal = tokio::task::spawn_blocking(move || {
+                let seal = spawn_blocking(move || {
                     let seal = copy.seal_if_whole();
                     drop(permit);
                     seal

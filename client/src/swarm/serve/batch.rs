@@ -11,6 +11,7 @@ use crate::{
         frame::{Batch, Kind},
     },
 };
+use mooncake_runtime::task::spawn_blocking;
 use std::{io, sync::Arc};
 
 /// The maximum size of a batch. It ensures that a batch holds its upload slot no longer than one full block of the
@@ -35,7 +36,7 @@ impl Server {
         slot: UploadSlot,
     ) -> io::Result<()> {
         let (mut requests, active) = (gather(peer, first), Active::new(self, slot));
-        let read = tokio::task::spawn_blocking(move || {
+        let read = spawn_blocking(move || {
             let mut batch = Batch::default();
             requests.retain(|request| respond(request, &mut batch));
             (batch, requests, active)

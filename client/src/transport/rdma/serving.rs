@@ -17,6 +17,7 @@ use mooncake_rdma::{
     pool::{MIN_SLAB_BYTES, slab_bytes},
     rail::PortPair,
 };
+use mooncake_runtime::task::{spawn, spawn_blocking};
 use parking_lot::Mutex;
 use prost::{Message, bytes::Bytes};
 use std::{
@@ -230,7 +231,7 @@ impl Serving {
         let rail = self.choose_rail()?;
         let _filling = self.rails[rail].filling.clone();
         // Use a separate task: the driver may take longer than the caller waits, and its result must not be lost.
-        let slab = tokio::spawn(self.register(room, rail))
+        let slab = spawn(self.register(room, rail))
             .await
             .map_err(io::Error::other)??;
         Ok(GrantRoom {
@@ -301,7 +302,7 @@ impl GrantSender {
             return Ok(Sent::NoRoom);
         };
         // `source` holds an upload slot, so the number of slots bounds these blocking threads.
-        let filled = tokio::task::spawn_blocking(move || fill(&mut slab, &*source).map(|len| (slab, len)));
+        let filled = spawn_blocking(move || fill(&mut slab, &*source).map(|len| (slab, len)));
         let (mut slab, len) = match filled.await? {
             Ok(filled) => filled,
             Err(sent) => return Ok(sent),

@@ -9,6 +9,7 @@ use crate::transport::{
     frame::{Batch, HEADER_BYTES, Header, Kind, MAX_CONTROL_BYTES},
 };
 use futures_util::{FutureExt, future::BoxFuture};
+use mooncake_runtime::task::spawn_blocking;
 use mooncake_tls::WriteHalf;
 use prost::bytes::Bytes;
 use rustix::{io::Errno, net::SendFlags};
@@ -82,7 +83,7 @@ impl TcpSender {
         };
         let started = Instant::now();
         loop {
-            let pushed = tokio::task::spawn_blocking(move || {
+            let pushed = spawn_blocking(move || {
                 let result = upload.push();
                 (upload, result)
             });

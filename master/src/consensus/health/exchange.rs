@@ -9,6 +9,7 @@ use crate::consensus::{
 };
 use mooncake_proto::pb::raft::{HealthReport, HealthRequest, health_client::HealthClient, health_server};
 use mooncake_raft_store::{Node, NodeId};
+use mooncake_runtime::task::spawn;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use std::{
     collections::BTreeMap,
@@ -35,7 +36,7 @@ pub(crate) async fn run(handle: Handle) {
         {
             if view.is_leader || view.leader.as_ref().is_some_and(|leader| leader.id == id) {
                 checks.entry(id).or_insert_with(|| {
-                    tokio::spawn(check(
+                    spawn(check(
                         handle.clone(),
                         view.term,
                         id,

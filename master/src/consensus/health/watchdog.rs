@@ -7,6 +7,7 @@ use super::{
 use crate::consensus::{Handle, QUORUM_WITHIN};
 use mooncake_proto::{api::MasterProblem, pb::raft::HealthReport};
 use mooncake_raft_store::{DiskProbe, NodeId, TypeConfig};
+use mooncake_runtime::task::{boxed, spawn, spawn_blocking};
 use openraft::{RaftMetrics, async_runtime::watch::WatchReceiver as _};
 use std::{
     io,
@@ -28,8 +29,8 @@ const RESIGN_AGAIN_AFTER: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(handle: Handle, disk: DiskProbe) {
     let (probing, probe) = watch::channel(None);
-    tokio::spawn(probe_disk(handle.clone(), disk.clone(), probing));
-    tokio::spawn(repair_snapshot(handle.clone(), disk.clone()));
+    spawn(probe_disk(handle.clone(), disk.clone(), probing));
+    spawn(repair_snapshot(handle.clone(), disk.clone()));
     let (mut watchdog, mut logged) = (Watchdog::default(), Vec::new());
     watchdog.ignores_commits = mooncake_raft_store::sabotage::is_broken("ignore_commits");
     loop {
@@ -71,7 +72,7 @@ async fn repair_snapshot(handle: Handle, disk: DiskProbe) {
     loop {
         let _ = tokio::time::timeout(longest, handle.inner.shared.snapshot_failed.notified()).await;
         let disk = disk.clone();
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || disk.check_snapshot()).await {
+        if let Ok(Err(error)) = spawn_blocking(move || disk.check_snapshot()).await {
             tracing::warn!(%error, "cannot read the stored snapshot; writing a new one");
             let _ = handle.inner.raft.trigger().snapshot().await;
         }
@@ -161,7 +162,7 @@ impl Watchdog {
             sample_followers(state, &metrics);
             self.resign_if_stalled(state, &metrics, inner.election_timeout);
             if let Some(voter) = self.better_reached_voter(state, &metrics) {
-                tokio::spawn(transfer(handle.clone(), voter));
+                spawn(transfer(handle.clone(), voter));
             }
         }
     }
@@ -284,7 +285,7 @@ fn oldest_work(state: &mut State) -> Option<Instant> {
         let busy = Arc::new(Instant::now());
         *probe = Arc::downgrade(&busy);
         state.work.push(probe.clone());
-        runtime.spawn(async move { drop(busy) });
+        runtime.spawn(boxed(async move { drop(busy) }));
     }
     state.work.retain(|work| work.strong_count() > 0);
     state.work.iter().find_map(Weak::upgrade).map(|since| *since)
