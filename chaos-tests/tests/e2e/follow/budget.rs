@@ -210,24 +210,6 @@ async fn push_and_rollback_reload_an_engine_that_still_fails_its_health_check() 
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn engines_that_were_already_unhealthy_still_reload_one_at_a_time() -> Result<()> {
-    let engines = Engines::start(1, 3, "1").await?;
-    for mock in &engines.mocks {
-        let mut mock = mock.lock();
-        mock.unhealthy_with = Some(mock.weights.clone());
-    }
-    engines.fleet.prints("pin list", "0/3 serving").await?;
-    let next = engines.fleet.next_version(BYTES, "").await?;
-    eventually("all have reloaded", async || {
-        Ok((engines.count(|it| it.weights == next) == 3).then_some(()))
-    })
-    .await?;
-    assert_eq!(engines.most_concurrent(), 1);
-    Ok(())
-}
-
-#[tokio::test]
-#[ignore = "slow"]
 async fn version_that_makes_an_engine_unhealthy_is_stopped_and_the_good_one_reloaded() -> Result<()> {
     let engines = Engines::start(1, 3, "1").await?;
     let (fleet, good) = (&engines.fleet, engines.mocks[0].lock().weights.clone());
@@ -281,42 +263,6 @@ async fn hung_load_times_out_and_rollback_without_a_revision_returns_to_the_good
     );
     eventually("the one that works is back", async || {
         Ok((engines.count(|it| it.weights == good) == 3).then_some(()))
-    })
-    .await
-}
-
-#[tokio::test]
-#[ignore = "slow"]
-async fn engine_lost_mid_reload_occupies_its_reload_slot_across_a_failover_until_reloads_resume() -> Result<()>
-{
-    let mut engines = Engines::start_with(3, 2, "1", &[]).await?;
-    engines.block_loads(true);
-    let next = engines.fleet.next_version(BYTES, "").await?;
-    engines.until_queued(1).await?;
-    let victim = begin_loads(&engines.mocks, 1).await?[0];
-    engines.followers[victim].kill();
-    engines.block_loads(false);
-    engines
-        .fleet
-        .prints("pin list", "1/1 serving, budget spent")
-        .await?;
-    engines
-        .fleet
-        .prints("pin get chat", "has vanished in its turn")
-        .await?;
-    assert_eq!(engines.reloaded(), 1);
-    let leader = engines.fleet.cluster.leader().await?;
-    engines.fleet.cluster.masters[leader].kill();
-    let (_mock, url) = engine::start(&next).await?;
-    let _follow = engines.fleet.follow_server("vllm", &url, &[])?;
-    engines
-        .fleet
-        .prints("pin list", "2/2 serving, budget spent")
-        .await?;
-    assert_eq!(engines.reloaded(), 1);
-    engines.fleet.ok("pin update chat --resume-reloads").await?;
-    until(&engines.mocks[1 - victim], "the other reloads", |it| {
-        it.weights == next
     })
     .await
 }

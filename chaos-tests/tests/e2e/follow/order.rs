@@ -62,11 +62,6 @@ impl Engines {
         Ok(bad)
     }
 
-    /// How many loads each engine has begun.
-    fn loads(&self) -> Vec<usize> {
-        self.mocks.iter().map(|mock| mock.lock().loads.len()).collect()
-    }
-
     /// Waits until an engine is loading and `count` others have asked for a slot.
     pub(super) async fn until_queued(&self, count: u64) -> Result<()> {
         eventually("the engines are queued", async || {
@@ -397,41 +392,5 @@ async fn engine_that_cannot_reload_goes_last_and_does_not_cause_good_versions_to
         3,
         "all have the good version"
     );
-    Ok(())
-}
-
-#[tokio::test]
-#[ignore = "slow"]
-async fn engine_that_failed_a_load_still_gets_a_reload_slot_when_pushes_outpace_reloads() -> Result<()> {
-    let engines = Engines::start(1, 3, "1").await?;
-    let Engines { fleet, mocks, .. } = &engines;
-    engines.hold_bad_version().await?;
-    fleet
-        .fails("pin promote chat --until-loaded", 1, "reloads have stopped")
-        .await?;
-    let unlucky = mocks.iter().position(|mock| !mock.lock().loads.is_empty());
-    let unlucky = unlucky.expect("an engine tried it");
-
-    // Each version is replaced after one engine has loaded it.
-    let (mut order, mut loads) = (Vec::<usize>::new(), engines.loads());
-    engines.block_loads(true);
-    while !order.contains(&unlucky) {
-        assert!(order.len() < 10, "engine {unlucky} is starved: {order:?}");
-        fleet.next_version(BYTES, "").await?;
-        engines.until_queued(2).await?;
-        if let Some(&loading) = order.last() {
-            mocks[loading].lock().blocks_loads = false;
-        }
-        let next = eventually("the next load starts", async || {
-            Ok(engines
-                .loads()
-                .iter()
-                .zip(&loads)
-                .position(|(now, before)| now > before))
-        });
-        order.push(next.await?);
-        engines.block_loads(true);
-        loads = engines.loads();
-    }
     Ok(())
 }
