@@ -7,6 +7,7 @@
 //! - [`process`]: one process of a cluster. [`disk`]: a disk that can fail.
 //! - [`source`]: an HTTP source that counts what it served and misbehaves on request.
 //! - [`session`]: the node's end of a session with the leader, for fake nodes.
+//! - [`simulated_node`]: a node that finishes its tasks without moving data, for benchmarks and the simulator.
 //! - [`workload`]: API callers. [`history`]: what they observed. [`checks`]: the invariants of a history.
 //! - [`soak`]: runs the workload, faults and checks for hours.
 //! - [`model`]: model directories and the requests that distribute them.
@@ -22,6 +23,7 @@ pub mod nemesis;
 pub mod origin;
 pub mod process;
 pub mod session;
+pub mod simulated_node;
 pub mod soak;
 pub mod testbed;
 pub mod weights;

@@ -11,12 +11,13 @@ pub struct Resources {
     pub engine: Option<Arc<dyn AsyncEngine>>,
     /// Runs Raft and the node sessions. Default: each has its own threads.
     pub runtime: Option<tokio::runtime::Handle>,
-    pub(crate) versions: Versions,
+    /// The cluster versions that the master accepts. Default: those of this release, without a hold.
+    pub versions: Versions,
 }
 
 /// The cluster versions that a master accepts.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Versions {
+pub struct Versions {
     /// The newest cluster version that the master's program can run under.
     pub supported: u32,
     /// The master's `--max-cluster-version`. The cluster version does not rise above it while the master is a member.

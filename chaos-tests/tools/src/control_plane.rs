@@ -7,7 +7,6 @@
 
 pub mod attach;
 pub mod fleet;
-pub mod node;
 mod pins;
 pub mod rates;
 mod report;

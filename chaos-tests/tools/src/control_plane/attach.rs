@@ -1,6 +1,6 @@
 //! Simulated nodes for a cluster that something else has started.
 
-use super::node::{Counts, Node, Work};
+use crate::simulated_node::{Counts, Node, Work};
 use crate::{failover::generator::allow_files, session::NodeSession};
 use anyhow::Result;
 use mooncake_proto::manifest::block_size_for;

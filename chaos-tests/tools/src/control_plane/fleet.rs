@@ -1,11 +1,7 @@
 //! Simulates many nodes over real sessions, and measures the leader's load while they are idle, during one job for all
 //! of them, and during an update of all pins.
 
-use super::{
-    Report,
-    node::{Counts, FREE_BYTES, Node, Work},
-    pins,
-};
+use super::{Report, pins};
 use crate::{
     cluster::{Cluster, ClusterOptions},
     loopback::Cpu,
@@ -15,6 +11,7 @@ use crate::{
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::{StreamExt, stream};
 use mooncake_proto::{manifest::block_size_for, pb::session::Register};
+use mooncake_testbed::simulated_node::{Counts, FREE_BYTES, Node, Work};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::{

@@ -1,12 +1,10 @@
 //! Creates or updates pins that select every simulated node.
 
-use super::{
-    fleet::{POOL, manifest},
-    node::{Counts, Work},
-};
+use super::fleet::{POOL, manifest};
 use crate::cluster::Cluster;
 use anyhow::{Result, ensure};
 use mooncake_proto::api::{PinStatus, PinView};
+use mooncake_testbed::simulated_node::{Counts, Work};
 use serde_json::json;
 use std::time::{Duration, Instant};
 

@@ -3,7 +3,6 @@
 use super::{
     super::{
         fleet::{CHUNK_BYTES, Fleet},
-        node::Work,
         pins,
     },
     Size, Timing,
@@ -18,6 +17,7 @@ use anyhow::{Context, Result, bail, ensure};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use mooncake_model_files::awaited;
 use mooncake_proto::manifest::block_size_for;
+use mooncake_testbed::simulated_node::Work;
 use mooncake_testing::eventually;
 use serde_json::{Value, json};
 use std::{

@@ -34,24 +34,24 @@ const OVERDUE: Duration = Duration::from_secs(1);
 const MAX_UNANSWERED: usize = 64;
 
 /// The free space that a node always reports: enough for two versions of 1,000 models.
-pub(super) const FREE_BYTES: u64 = 1 << 46;
+pub const FREE_BYTES: u64 = 1 << 46;
 
 /// The counters that all nodes of a fleet share.
 #[derive(Default)]
 pub struct Counts {
     /// The number of frames that the nodes have sent to the leader.
-    pub(super) up: AtomicU64,
+    pub up: AtomicU64,
     /// The number of frames that the nodes have received from the leader.
-    pub(super) down: AtomicU64,
+    pub down: AtomicU64,
     /// The number of pin links by revision, summed over each node's latest policy.
-    pub(super) links: Mutex<BTreeMap<String, usize>>,
+    pub links: Mutex<BTreeMap<String, usize>>,
     /// Heartbeats of all nodes.
-    pub(super) heartbeats: Mutex<Vec<Arc<Mutex<Heartbeats>>>>,
+    pub heartbeats: Mutex<Vec<Arc<Mutex<Heartbeats>>>>,
 }
 
 /// Heartbeats of one node.
 #[derive(Default)]
-pub(super) struct Heartbeats {
+pub struct Heartbeats {
     unanswered: VecDeque<(u64, Instant)>,
     /// The round-trip times in microseconds since the last [`Heartbeats::take`]. For an abandoned heartbeat, this is
     /// its age when it was abandoned.
@@ -86,7 +86,7 @@ impl Heartbeats {
 
     /// Returns the round-trip times since the last call, in microseconds. Heartbeats that have waited longer than
     /// [`OVERDUE`] are included with their current age, so that an unresponsive master does not look fast.
-    pub(super) fn take(&mut self) -> Vec<u64> {
+    pub fn take(&mut self) -> Vec<u64> {
         let mut took = std::mem::take(&mut self.took_us);
         let waiting = self.unanswered.iter().map(|(_, sent)| sent.elapsed());
         took.extend(

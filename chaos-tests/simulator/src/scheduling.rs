@@ -2,7 +2,6 @@
 
 use crate::{disk::CommittedLog, timeline};
 use anyhow::Result;
-use mooncake_chaos::control_plane::node::Mishap;
 use mooncake_proto::{
     SOURCE_TIMEOUT,
     api::{NodeStatus, PlacementState, WaitReason},
@@ -14,6 +13,7 @@ use mooncake_state::{
     Fence, Job, State,
     log::{Mutation, StopReason},
 };
+use mooncake_testbed::simulated_node::Mishap;
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},

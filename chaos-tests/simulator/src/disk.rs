@@ -2,11 +2,11 @@
 
 use crate::timeline;
 use futures_util::{FutureExt, future::BoxFuture};
-use mooncake_chaos::checks::log::LogEntry;
 use mooncake_raft_store::{
     decode_entry, decode_log_id,
     engine::{AsyncEngine, Change, Engine, Family, Records},
 };
+use mooncake_testbed::checks::log::LogEntry;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};

@@ -9,10 +9,6 @@ use crate::{
     scheduling, timeline,
 };
 use anyhow::{Result, anyhow};
-use mooncake_chaos::{
-    control_plane::node::{Counts, Node, Work},
-    session::NodeSession,
-};
 use mooncake_client::session::{Masters, dialer::Ended};
 use mooncake_proto::ids::ModelRef;
 use mooncake_proto::{
@@ -24,6 +20,10 @@ use mooncake_proto::{
         MasterFrame, NodeFrame, Policy, master_frame::Body, node_frame,
         node_session_client::NodeSessionClient,
     },
+};
+use mooncake_testbed::{
+    session::NodeSession,
+    simulated_node::{Counts, Node, Work},
 };
 use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};

@@ -6,7 +6,7 @@ mod stray;
 
 use crate::{
     callers::{self, Api},
-    cluster::{AUDITOR, CALLERS, Cluster, HELD_VERSION, NODES, OPERATOR, RPC_PORT, Setup},
+    cluster::{AUDITOR, CALLERS, Cluster, HELD_VERSION, NEXT_VERSION, NODES, OPERATOR, RPC_PORT, Setup},
     engines::FLEET,
     faults::{self, Fault, GENERATORS},
     interpose::{self, now},
@@ -17,7 +17,7 @@ use crate::{
     timeline,
 };
 use anyhow::Result;
-use mooncake_chaos::{
+use mooncake_testbed::{
     checks::{self, Elected, Evidence, Replay},
     history::{History, Record},
     workload::GHOST_JOB,
@@ -568,7 +568,8 @@ impl Scenario {
             .nodes
             .values()
             .all(|node| !node.lock().policy.identity.is_empty());
-        if (status["cluster_version"] == HELD_VERSION) != is_held || !has_identity {
+        let version = if is_held { HELD_VERSION } else { NEXT_VERSION };
+        if status["cluster_version"] != version || !has_identity {
             timeline::fail(
                 "convergence",
                 format!(

@@ -1,7 +1,7 @@
 //! The faults, the log lines of all processes and the violations, in the order in which they happened.
 
 use crate::{interpose::now, network::Host};
-use mooncake_chaos::checks::Elected;
+use mooncake_testbed::checks::Elected;
 use parking_lot::Mutex;
 use std::{
     fmt, io,

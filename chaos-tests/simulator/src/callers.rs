@@ -11,7 +11,7 @@ use crate::{
 };
 use anyhow::Result;
 use futures_util::future::join_all;
-use mooncake_chaos::{
+use mooncake_testbed::{
     Model,
     history::History,
     workload::{Endpoint, Library, Scene, Template, Workload, WorkloadOptions},

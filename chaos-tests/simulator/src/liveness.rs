@@ -6,7 +6,7 @@ use crate::{
     network::Host,
     timeline,
 };
-use mooncake_chaos::nemesis::{PROBE_PATH, RESPONSE_LIMIT};
+use mooncake_testbed::nemesis::{PROBE_PATH, RESPONSE_LIMIT};
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -23,6 +23,8 @@ pub const OPERATOR: Host = 21;
 pub const AUDITOR: Host = 22;
 /// The cluster version of the last release.
 pub const HELD_VERSION: u32 = mooncake_state::MIN_CLUSTER_VERSION;
+/// The version that the masters support. It is above the hold even while this release adds none.
+pub const NEXT_VERSION: u32 = HELD_VERSION + 1;
 pub const RPC_PORT: u16 = 50051;
 pub const HTTP_PORT: u16 = 9003;
 /// The cluster secret and the admin token.
@@ -157,6 +159,7 @@ impl Cluster {
             let mut config = Config::load(command.split_whitespace().map(Into::into))?;
             config.max_cluster_version = hold;
             let mut resources = Resources::default();
+            resources.versions.supported = NEXT_VERSION;
             resources.engine = Some(disk);
             resources.runtime = Some(tokio::runtime::Handle::current());
             Ok(server::serve(config, resources, ReceiverStream::new(signals).boxed()).await?)
@@ -166,6 +169,7 @@ impl Cluster {
     /// Gives the stopped master this disk, and runs `recover` or `restore` on it.
     pub fn offline(&mut self, host: Host, disk: Disk, command: &str) -> anyhow::Result<()> {
         let (disk, mut resources) = (Arc::new(disk), Resources::default());
+        resources.versions.supported = NEXT_VERSION;
         resources.engine = Some(disk.clone());
         self.disks.insert(host, disk);
         let command = format!("mooncake_master {command} --node-id {host} --data-dir master-{host}");
