@@ -4,15 +4,16 @@
 # Usage: ./test.sh            the tests that need only rustup, on Debian or Ubuntu
 #        ./test.sh ci         the rest of CI: lints, and the faster tests that need root, other servers or downloads
 #        ./test.sh long       the slow suites
-#        ./test.sh NAME ...   the named steps or tiers; `tests` stands for `core simulation testbed e2e chaos e2e-slow chaos-slow tools`
+#        ./test.sh NAME ...   the named steps or tiers; `tests` stands for `core simulation testbed e2e chaos e2e-slow chaos-slow benchmarks tools`
+#        THIRD=N ./test.sh third      third 1, 2 or 3 of `e2e-slow` and `chaos-slow` [default: the commit chooses]
 #        TESTS=REGEX ./test.sh e2e    only the matching tests of a step that nextest runs
 set -euo pipefail
 unset CDPATH
 cd "$(dirname "$0")"
 
 default=(fmt core)
-ci=(clippy shellcheck lint deny testbed crash simulation e2e chaos quickstart readme)
-long=(workflows e2e-slow chaos-slow sabotage tools tiers simulator load wide rdma engines ui monitoring openapi deploy docker kubernetes portable upgrade replay fuzz year)
+ci=(clippy shellcheck lint deny testbed crash simulation e2e chaos third simulator quickstart readme)
+long=(workflows e2e-slow chaos-slow sabotage benchmarks tools tiers simulator-slow load wide rdma engines ui monitoring openapi deploy docker kubernetes portable upgrade replay fuzz year)
 is_step() { [[ " ${default[*]} ${ci[*]} ${long[*]} " == *" $1 "* ]]; }
 only=()
 for name in "${@:-default}"; do
@@ -20,7 +21,7 @@ for name in "${@:-default}"; do
     default) only+=("${default[@]}") ;;
     ci) only+=("${ci[@]}") ;;
     long) only+=("${long[@]}") ;;
-    tests) only+=(core simulation testbed e2e chaos e2e-slow chaos-slow tools) ;;
+    tests) only+=(core simulation testbed e2e chaos e2e-slow chaos-slow benchmarks tools) ;;
     *)
         only+=("$name")
         is_step "$name" && continue
@@ -113,14 +114,15 @@ built() {
 }
 tools=()
 ! is_selected rdma || tools+=(--example=rdma_probe)
-! is_selected simulator || tools+=(--bin=simulate)
+! { is_selected simulator || is_selected simulator-slow; } || tools+=(--bin=simulate)
 ! is_selected wide || tools+=(--bin=wide)
 ! is_selected ui || tools+=(--example=simulated_nodes)
 
 # What each of nextest's profiles needs to have built. Unit tests share the plain build, and the others the optimized one.
 declare -A targets=(
-    [testbed]="--lib --bin=distribution --bin=overload"
-    [simulation]="--lib --example=simulate_broadcast --run-ignored=only"
+    [testbed]="--exclude=mooncake-chaos --lib"
+    [benchmarks]="--lib --bin=distribution --bin=overload"
+    [simulation]="--exclude=mooncake-chaos --lib --example=simulate_broadcast --run-ignored=only"
     [crash]="$optimized --test=store_crash"
     [sabotage]="$optimized --test=sabotage"
     [tools]="$optimized --test=tools"
@@ -131,12 +133,12 @@ declare -A targets=(
     [load]="$optimized --test=e2e"
 )
 
-# nextest PROFILE [THREADS]: runs a profile of .config/nextest.toml. RUST_TEST_THREADS overrides the number of threads.
+# nextest PROFILE [THREADS [OPTION...]]: runs a profile of .config/nextest.toml. RUST_TEST_THREADS overrides the number of threads.
 nextest() {
     local threads=${RUST_TEST_THREADS:-${2:-}}
     # shellcheck disable=SC2086 # a list of arguments
     cargo nextest run --color=never --workspace --profile="$1" ${targets[$1]} \
-        ${threads:+"--test-threads=$threads"} ${TESTS:+"--filterset=test(/$TESTS/)"}
+        ${threads:+"--test-threads=$threads"} ${TESTS:+"--filterset=test(/$TESTS/)"} "${@:3}"
 }
 
 # nextest cannot run the examples in the documentation.
@@ -150,8 +152,17 @@ year() {
 
 years() { MOONCAKE_SEED=${MOONCAKE_SEED:-1,2,3,4} year && MOONCAKE_YEAR=full year --no-capture a_fleet_runs_for_a_year; }
 
-# One seed runs twice, to show that it is deterministic.
-simulator() { "$bin/simulate" --seeds 1..6 && "$bin/simulate" --seeds 7 --twice; }
+# simulator SEEDS: the first of them also runs twice, to show that it is deterministic.
+simulator() { "$bin/simulate" --seeds "$1" && "$bin/simulate" --seeds "${1%%.*}" --twice; }
+
+# Runs every third slow test. A commit always chooses the same third, and the next commit may choose another.
+third() {
+    local number=${THIRD:-$((16#$(git -c safe.directory="$PWD" rev-parse --short=7 HEAD) % 3 + 1))} status=0
+    echo "third $number of the slow tests. To repeat it, run: THIRD=$number ./test.sh third"
+    nextest e2e-slow $((3 * cores)) "--partition=slice:$number/3" || status=$?
+    nextest chaos-slow $((cores + 1)) "--partition=slice:$number/3" || status=$?
+    return $status
+}
 
 # Tests of clusters mostly wait. The limit is for the disk, which does not grow with the cores.
 cores=$(nproc)
@@ -162,7 +173,7 @@ RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((2 * cores))} step core cargo test --no
 step clippy cargo clippy --quiet --workspace --all-targets "${mooncake_fault_features[@]}" -- -D warnings
 step testbed testbed
 # The run reports a failed build.
-! is_selected simulation || cargo test --quiet --workspace --lib --example=simulate_broadcast --no-run || true
+! is_selected simulation || cargo test --quiet --workspace --exclude=mooncake-chaos --lib --example=simulate_broadcast --no-run || true
 start simulation when_idle nextest simulation "$cores"
 start crash nextest crash
 step shellcheck shellcheck -x scripts/test-{deploy,docker,engines,monitoring,openapi,portable,replay,sources,tiers,ui,upgrade}.sh \
@@ -174,6 +185,8 @@ step deny cargo deny --locked check licenses sources
 collect crash
 step e2e built nextest e2e $((3 * cores))
 step chaos built nextest chaos $((cores + 1))
+step third built third
+step simulator built simulator 1..3
 step quickstart built scripts/test-quickstart.sh
 step readme built scripts/test-manual.py "$bin"
 collect simulation
@@ -181,11 +194,12 @@ step workflows actionlint
 step e2e-slow built nextest e2e-slow $((3 * cores))
 step chaos-slow built nextest chaos-slow $((cores + 1))
 step sabotage built nextest sabotage
+step benchmarks nextest benchmarks "$cores"
 step tools built nextest tools $((cores + 1))
 profiles=("--workspace --profile=year --lib --run-ignored=only")
 for profile in "${!targets[@]}"; do profiles+=("--workspace --profile=$profile ${targets[$profile]}"); done
 step tiers scripts/test-tiers.sh --tests "${profiles[@]}"
-step simulator built simulator
+step simulator-slow built simulator 4..40
 step load built nextest load
 step wide built "$bin/wide" --shard 512MiB
 step rdma built env RDMA_TEST_BIN_DIR="$bin" RDMA_TEST_KERNELS="${RDMA_TEST_KERNELS:-stock}" crates/rdma/vm/test.sh --all

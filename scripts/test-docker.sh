@@ -32,7 +32,7 @@ fetch_tools() {
 
 if [ "${1:-}" != --inside ]; then
     if [ "$(id -u)" != 0 ] || ! command -v micromamba >/dev/null; then die "run this as root, with micromamba installed"; fi
-    scripts/setup.sh dpkg-dev iptables mmdebstrap
+    scripts/setup.sh dpkg-dev iproute2 iptables mmdebstrap
     [ -e "$tools/.complete" ] || (rm -rf --one-file-system "$tools" && fetch_tools)
     work=$(mktemp -d /tmp/docker.XXXXXX)
     trap 'rm -rf --one-file-system "$work"; find /sys/fs/cgroup -depth -type d -path "*/${work##*/}*" -delete' EXIT

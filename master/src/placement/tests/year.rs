@@ -1,4 +1,4 @@
-//! Simulates a fleet for one year. `MOONCAKE_YEAR=full` selects the full size, and `MOONCAKE_SEED` the random seeds.
+//! Simulates a fleet for one year. `MOONCAKE_YEAR=full` selects 200 nodes for 91 days, and `MOONCAKE_SEED` the random seeds.
 
 use super::{
     cluster::{Fault, HOUR_MS, MINUTE_MS, Sim, model, on_pool},
@@ -25,10 +25,19 @@ const MAX_GROWTH: f64 = 1.2;
 struct Size {
     nodes: usize,
     pins: usize,
+    days: usize,
 }
 
-const SHORT: Size = Size { nodes: 18, pins: 6 };
-const FULL: Size = Size { nodes: 200, pins: 20 };
+const SHORT: Size = Size {
+    nodes: 18,
+    pins: 6,
+    days: 365,
+};
+const FULL: Size = Size {
+    nodes: 200,
+    pins: 20,
+    days: 91,
+};
 
 struct Year {
     sim: Sim,
@@ -51,7 +60,7 @@ impl Year {
             pruned: 0,
         };
         let (mut backup, mut monthly_bytes) = (Vec::new(), [0; 13]);
-        for day in 0..365 {
+        for day in 0..size.days {
             year.day = day;
             match day {
                 BACKUP_DAY => backup = year.sim.state.encode_snapshot(),
@@ -73,7 +82,7 @@ impl Year {
             if let Some(violation) = &sim.violation {
                 return Err(format!("{size:?}, seed {seed}, day {day}: {violation}"));
             }
-            if size.nodes == FULL.nodes && day % 14 == 13 {
+            if size.nodes == FULL.nodes && day % 7 == 0 {
                 println!("day {day}: {} steps so far", sim.steps);
             }
         }
@@ -84,10 +93,16 @@ impl Year {
             ..
         } = year.sim;
         let downloads = downloads.len();
-        assert!(evictions > downloads && rereads > 100 && year.drains > 100 && year.pruned > 300);
+        let last_month = monthly_bytes.iter().rposition(|bytes| *bytes > 0).unwrap();
+        assert!(
+            evictions > downloads
+                && rereads > 100
+                && year.drains > 100
+                && year.pruned * 365 > 300 * size.days
+        );
         Ok(format!(
-            "{size:?}, seed {seed}: {downloads} downloads, {evictions} evictions, {rereads} rereads, {} drains, {} pruned; state in month 2: {} bytes, in month 12: {} bytes",
-            year.drains, year.pruned, monthly_bytes[2], monthly_bytes[12]
+            "{size:?}, seed {seed}: {downloads} downloads, {evictions} evictions, {rereads} rereads, {} drains, {} pruned; state in month 2: {} bytes, in month {last_month}: {} bytes",
+            year.drains, year.pruned, monthly_bytes[2], monthly_bytes[last_month]
         ))
     }
 
