@@ -4,7 +4,7 @@
 #   kubernetes         test the Helm chart instead of the packages, the compose file and the runbook
 #   MOONCAKE_BIN       a directory with the programs to package [default: the portable release build, which needs x86-64]
 #   OLD_RELEASE        a directory with the programs of 493085f [default: build them, once]
-#   PREVIOUS_RELEASE   the same for d58acf2
+#   PREVIOUS_RELEASE   the same for 886c058
 # docs/results.md says what is real and what is simulated.
 set -euo pipefail
 [ -z "${MOONCAKE_BIN:-}" ] || MOONCAKE_BIN=$(realpath -- "$MOONCAKE_BIN")
@@ -67,9 +67,9 @@ if [ "${1:-}" = kubernetes ]; then
     tests=(deploy/tests/test_{chart,kubernetes,master_restarts,rollouts}.py)
     model=$(scripts/real-model.sh | tail -n 1)
     old_bin=$(scripts/release-bin.sh "${OLD_RELEASE:-493085f}")
-    previous_bin=$(scripts/release-bin.sh "${PREVIOUS_RELEASE:-d58acf2}")
+    previous_bin=$(scripts/release-bin.sh "${PREVIOUS_RELEASE:-886c058}")
     mkdir "$work/old" "$work/previous"
-    git archive d58acf2 deploy/helm | tar -x -C "$work/previous"
+    git archive 886c058 deploy/helm | tar -x -C "$work/previous"
     git archive 493085f deploy/helm | tar -x -C "$work/old"
 
     # For the kubelets: the image under the chart's default name, the same with earlier programs, and a pause image.

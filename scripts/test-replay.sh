@@ -10,7 +10,7 @@ for log; do logs+=("$(realpath "$log")"); done
 cd "$(dirname "$0")/.."
 # shellcheck source=scripts/env.sh
 . scripts/env.sh
-release=d58acf2 cluster_version=22
+release=886c058 cluster_version=23
 work=$mooncake_cache/replay
 mkdir -p "$work"
 

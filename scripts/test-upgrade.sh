@@ -3,7 +3,7 @@
 # Usage: scripts/test-upgrade.sh [RELEASE...]
 #        scripts/test-upgrade.sh RELEASE --write-fixture FILE
 #   RELEASE          a directory with a release's three binaries, or a commit to build them from, once
-#                    [default: 228eae4 493085f 200ef75 fd15eed 63c6374 a31f5c9 2a01fce d58acf2]
+#                    [default: 228eae4 493085f 200ef75 fd15eed 63c6374 a31f5c9 2a01fce d58acf2 886c058]
 #   --write-fixture  instead, have the last release write the archive for chaos-tests/tests/fixtures
 set -euo pipefail
 repo=$(realpath "$(dirname "$0")/..")
@@ -17,7 +17,7 @@ if [[ ${1:-} == --write-fixture* && ${#releases[@]} != 1 ]]; then
     echo "--write-fixture needs exactly one RELEASE" >&2
     exit 2
 fi
-[[ ${#releases[@]} != 0 ]] || releases=(228eae4 493085f 200ef75 fd15eed 63c6374 a31f5c9 2a01fce d58acf2)
+[[ ${#releases[@]} != 0 ]] || releases=(228eae4 493085f 200ef75 fd15eed 63c6374 a31f5c9 2a01fce d58acf2 886c058)
 
 "$repo/scripts/setup.sh"
 # shellcheck source=scripts/env.sh

@@ -114,10 +114,7 @@ pub(crate) async fn run(cli: &Globals, group: &Group<ClusterCommand>) -> Result<
         ClusterCommand::Snapshot(SnapshotCommand::Save(args)) => {
             let api = api()?;
             let info = unless_interrupted(save(&api, &args.file, args.stale)).await?;
-            // A master of 0.7.0 lacks this route. It has already counted the backup when it was downloaded.
-            if let Err(error) = api.report_backup_saved().await
-                && !error.is(ProblemCode::NotFound)
-            {
+            if let Err(error) = api.report_backup_saved().await {
                 output::note(format!(
                     "the backup is saved, but the masters' metric does not count it: {error}"
                 ));

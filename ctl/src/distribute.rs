@@ -217,14 +217,15 @@ async fn from_path(
         .then_some(true);
     (request.seeds, request.base, request.dry_run) = (args.seeds, base, args.dry_run.then_some(true));
     if args.dry_run {
-        let preview: JobPreview = create(api, &request).await?;
+        let preview: JobPreview = api.create_manifest_job(&request).await?;
         // Only the JSON gets the local warnings, because they have already been printed as text.
         let mut whole = preview.clone();
         whole.warnings.extend(warnings);
         output::print(format, &whole, |_| output::preview(&preview));
         return crate::watch::check_fit("the model", preview.fit.as_ref());
     }
-    watch::created(api, &id, create(api, &request).await, args.watch, format).await
+    let created = api.create_manifest_job(&request).await.map_err(Failure::from);
+    watch::created(api, &id, created, args.watch, format).await
 }
 
 fn reject_local_options(args: &Input<'_>) -> Result<(), Failure> {
@@ -282,21 +283,4 @@ pub(crate) async fn hash_local(
         }
     }
     Ok((manifest, tree.warnings))
-}
-
-async fn create<T: serde::de::DeserializeOwned>(api: &Api, request: &ManifestJob) -> Result<T, Failure> {
-    match api.create_manifest_job(request).await {
-        Err(mooncake_api_client::Error::Refused(problem))
-            if request.target_nodes.is_none()
-                && problem
-                    .errors
-                    .iter()
-                    .any(|fault| fault.pointer == "/target_nodes") =>
-        {
-            Err(Failure::usage(
-                "the masters are too old to choose the nodes for a local path or a manifest. Upgrade the masters first, or pass --to",
-            ))
-        }
-        response => Ok(response?),
-    }
 }

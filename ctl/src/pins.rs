@@ -568,8 +568,11 @@ async fn send(api: &Api, mut request: Request, change: ChangeArgs) -> Result<(Pi
         note(format!("warning: pin {} has no update to hold", applied.pin.name));
     }
     let keeps_version = request.stopped.as_ref() == Some(&applied.pin.wanted().model_ref);
-    if keeps_version && !(request.pin.resume_reloads || request.is_quiet || change.dry_run) {
-        note(output::stop_warning(&api.pin(&applied.pin.name).await?));
+    if keeps_version
+        && !(request.pin.resume_reloads || request.is_quiet || change.dry_run)
+        && let Some(warning) = output::stop_warning(&api.pin(&applied.pin.name).await?)
+    {
+        note(warning);
     }
     // Warnings about a manifest's files were already shown when the manifest was made.
     let is_new =

@@ -51,9 +51,6 @@ pub(crate) struct WaitArgs {
     /// The node's HTTP address; overrides --root [default without --root: http://127.0.0.1:9300, or https:// if the masters have TLS]
     #[arg(long = "node-url", value_name = "URL", value_parser = parse_node)]
     node: Option<Url>,
-    /// The same as --max-wait. The init container in the chart of 0.7.0 passes it
-    #[arg(long, value_parser = mooncake_runtime::units::duration, hide = true)]
-    deadline: Option<Duration>,
 }
 
 pub(crate) fn parse_node(text: &str) -> Result<Url, String> {
@@ -104,7 +101,7 @@ pub(crate) async fn run(cli: &Globals, Command::Wait(args): &Command) -> Result<
         (Some(root), None) => Source::Root(std::path::absolute(root).map_err(Failure::usage)?),
         (_, node) => connect(cli, node.as_ref()).map(|(url, api)| Source::Node(url, api))?,
     };
-    let limit = cli.max_wait.or(args.deadline);
+    let limit = cli.max_wait;
     if limit.is_none() && cli.timeout != crate::options::REQUEST_TIMEOUT {
         eprintln!("warning: --timeout limits each request. To limit the wait, use --max-wait");
     }

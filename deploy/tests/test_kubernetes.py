@@ -509,7 +509,7 @@ def test_upgrade_from_493085f(sandbox: Sandbox, release: Path, flag: str) -> Non
     )
     settings = f"--set=image.tag={VERSION},client.config.min_free=0"
     upgrade = ("helm", "upgrade", "mooncake", CHART, flag, settings)
-    assert "older than 0.7.0" in run(*upgrade, fails=True)
+    assert "older than 0.8.0" in run(*upgrade, fails=True)
     run("kubectl", "scale", "statefulset/mooncake-master", "--replicas=0")
     replicas = ("kubectl", "get", "statefulset/mooncake-master", "-o")
     cluster.until(

@@ -101,14 +101,12 @@ pub(crate) fn connected(ctx: &MasterContext) -> Vec<Connected> {
 /// Commits the keys of these processes that the state does not have yet.
 pub(crate) async fn record(ctx: &MasterContext, processes: &[Connected]) {
     let state = ctx.consensus.state().state;
-    if state.has_guards() {
-        let mutations = processes.iter().filter_map(|it| it.unrecorded_key(&state));
-        propose_all(ctx, Vec::from_iter(mutations.map(|it| it.at(ctx.now_ms())))).await;
-    }
+    let mutations = processes.iter().filter_map(|it| it.unrecorded_key(&state));
+    propose_all(ctx, Vec::from_iter(mutations.map(|it| it.at(ctx.now_ms())))).await;
 }
 
-/// Runs for one term of leadership. It records the keys of the masters, and of the nodes that registered before cluster
-/// version 23.
+/// Runs for one term of leadership. It records the keys of the masters, and those of nodes whose entry was not committed
+/// when they registered.
 pub(crate) async fn keep_recording(ctx: &MasterContext) {
     loop {
         tokio::time::sleep(RECORD_INTERVAL).await;

@@ -36,10 +36,6 @@ use tokio::{
     time::timeout,
 };
 
-/// Advice that is appended to a failure which a node of release 0.7.0 reports for what may be one of the hub's new
-/// formats.
-pub(crate) const OUTDATED_NODE_ADVICE: &str = ". This node runs 0.7.0, which cannot read a hub repository with SHA-256 \
-                                               commits or Xet storage. For those, upgrade every master and node";
 /// The maximum number of nodes with access that are collected for one download: the seed and its spares.
 pub(crate) const MAX_SEED_CANDIDATES: usize = 32;
 /// The number of nodes that are asked concurrently whether they may read a source, and (below) how long each may take.
@@ -191,14 +187,6 @@ impl Sessions {
             .into_iter()
             .filter_map(|node| facts.observed.sessions.get(node));
         sessions.any(|session| session.summary.capabilities.requires_signatures)
-    }
-
-    /// The connected nodes that run 0.7.0.
-    pub(crate) fn lacking_new_formats(&self) -> Vec<NodeId> {
-        let facts = self.facts();
-        let sessions = facts.observed.sessions.iter();
-        let outdated = sessions.filter(|(_, session)| session.summary.capabilities.lacks_new_formats);
-        outdated.map(|(node, _)| node.clone()).collect()
     }
 
     /// Asks a node about its published copy.

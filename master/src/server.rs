@@ -54,7 +54,7 @@ pub enum RunError {
     #[error(
         "--max-cluster-version is {hold} and the data directory is at cluster version {stored}, but this release \
          needs {MIN_CLUSTER_VERSION}. Nothing was changed. Set the flag to {MIN_CLUSTER_VERSION} or remove it, after \
-         which no release before 0.7.0 can open the data, or start the old program again"
+         which no release before 0.8.0 can open the data, or start the old program again"
     )]
     HoldTooLow {
         /// The flag's value.

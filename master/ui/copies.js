@@ -25,7 +25,7 @@ const SHORT_HOLDS = { job: "job", in_use: "use", link: "link", unknown_use: "unk
 const unknown = () => h("small", {}, "unknown");
 
 /**
- * Masters of 0.7.0 do not send the usage, and only the leader knows it.
+ * Only the leader knows the usage.
  * @param {ModelBase} model
  */
 const usageOf = ({ usage }) => (state.problem ? undefined : usage);

@@ -7,7 +7,7 @@ import { bytes, count, fullName, some } from "./widgets.js";
 
 /**
  * Whether the model fits, and what would be evicted for it.
- * @param {Fit} [fit] Masters of 0.7.0 do not send it.
+ * @param {Fit} [fit]
  */
 function fitLines(fit) {
   if (!fit?.nodes) return [];

@@ -32,6 +32,9 @@ const MAGIC: &[u8] = b"MOONCAKE";
 const MAX_MESSAGE_BYTES: u32 = 4096;
 /// The timeout of the whole handshake, on a connection that is already open.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The oldest release that may join a cluster with this one. Earlier nodes publish some files without verifying them,
+/// and ignore revoked keys.
+const OLDEST_RELEASE: (u32, u32) = (0, 8);
 const NONCE_BYTES: usize = 32;
 /// The maximum number of characters of the other end's text that an error message quotes.
 const MAX_SHOWN_CHARS: usize = 128;
@@ -54,7 +57,7 @@ pub struct HelloConfig {
     pub node_id: String,
     /// The random id on this process's disk.
     pub instance_id: String,
-    /// The program and its release, such as `mooncake_client 0.7.0`.
+    /// The program and its release, such as `mooncake_client 0.8.0`.
     pub software: String,
     /// Bit set of optional features; unknown bits are ignored.
     pub features: u64,
@@ -289,12 +292,8 @@ where
     let (theirs, _): (pb::Proof, _) = read(stream).await?;
     let mut own = pb::Proof::default();
     if let Some(secret) = config.key(certificate) {
-        let respond = |secret: &[u8]| {
-            verify(secret, b"server", &transcript, &theirs.proof)
-                .map(|()| prove(secret, b"client", &transcript))
-        };
-        // Release 0.7.0 keeps a byte order mark of its secret file as part of the key.
-        own = respond(secret).or_else(|_| respond(&[credentials::BYTE_ORDER_MARK, secret].concat()))?;
+        verify(secret, b"server", &transcript, &theirs.proof)?;
+        own = prove(secret, b"client", &transcript);
     }
     write(stream, &own).await?;
     let (verdict, _): (pb::Verdict, _) = read(stream).await?;
@@ -419,15 +418,27 @@ fn judge(
     }
 }
 
-/// Refuses a program that does not speak this protocol version.
+/// The major and minor release of a text such as `mooncake_client 0.8.0`. Other programs, such as test tools, name none.
+fn release(software: &str) -> Option<(u32, u32)> {
+    let mut numbers = software
+        .split_once(' ')?
+        .1
+        .split('.')
+        .map(|number| number.parse().ok());
+    numbers.next()?.zip(numbers.next()?)
+}
+
+/// Refuses a program that does not speak this protocol version, or is older than [`OLDEST_RELEASE`].
 fn check_version(offered: RangeInclusive<u32>, identity: Option<&pb::Identity>) -> Result<(), HelloError> {
-    if offered.contains(&PROTOCOL_VERSION) {
+    let software = cut(identity.map_or("", |identity| &identity.software));
+    if offered.contains(&PROTOCOL_VERSION) && release(software).is_none_or(|it| it >= OLDEST_RELEASE) {
         return Ok(());
     }
+    let (major, minor) = OLDEST_RELEASE;
     let message = format!(
-        "one end is '{}' with protocol version {}, and the other needs version {PROTOCOL_VERSION}. Upgrade the whole \
-         cluster one release at a time, or stop all masters and nodes, upgrade them and start them again",
-        cut(identity.map_or("", |identity| &identity.software)),
+        "one end is '{software}' with protocol version {}, and the other needs release {major}.{minor} or later with \
+         version {PROTOCOL_VERSION}. Upgrade the whole cluster one release at a time, or stop all masters and nodes, \
+         upgrade them and start them again",
         offered.end()
     );
     Err(refused("version_mismatch", message))

@@ -38,7 +38,7 @@ pub mod source;
 pub mod text;
 pub mod time;
 
-/// The version of the protocols between masters and nodes, since release 0.7.0.
+/// The version of the protocols between masters and nodes.
 pub const PROTOCOL_VERSION: u32 = 2;
 /// The cluster id used where none is configured (Mooncake's own default).
 pub const DEFAULT_CLUSTER_ID: &str = "mooncake_cluster";

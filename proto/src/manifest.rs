@@ -116,11 +116,6 @@ impl ManifestFile {
 }
 
 impl Manifest {
-    /// Whether a file has a digest that programs of 0.7.0 do not verify.
-    pub fn has_new_checksums(&self) -> bool {
-        self.files.iter().any(|file| file.checksum.is_new_kind())
-    }
-
     /// The canonical encoding: what is stored, sent and digested.
     pub fn encode(&self) -> Vec<u8> {
         codec::encode(MANIFEST_VERSION, self)

@@ -35,24 +35,17 @@ async fn job_cost_is_kept_after_its_leader_and_nodes_are_gone() -> Result<()> {
 
 #[tokio::test]
 async fn jobs_are_found_by_pin_and_time_and_unknown_costs_are_not_shown_as_zero() -> Result<()> {
-    for (masters, figures) in [
-        ("", "source 1.0 MiB, peers 1.0 MiB, across zones unknown"),
-        (
-            "--max-cluster-version=22",
-            "source unknown, peers unknown, across zones unknown",
-        ),
-    ] {
-        let fleet = Fleet::launch(1, masters, &["", ""]).await?;
-        fleet.stage("other@r1", &[0]).await?;
-        let began = mooncake_proto::time::rfc3339(std::time::UNIX_EPOCH.elapsed()?.as_millis().try_into()?);
-        fleet.pin("create --all", "chat@v1", &[0, 1]).await?;
-        fleet.pin("update", "chat@v2", &[0, 1]).await?;
-        for filter in ["--pin=chat".into(), format!("--since={began}")] {
-            fleet.prints(&format!("jobs {filter}"), figures).await?;
-            assert!(!fleet.ok(&format!("jobs {filter}")).await?.contains("other"));
-        }
-        assert!(fleet.ok("jobs --since=1h").await?.contains("other"));
-        fleet.fails("jobs --since=yesterday", 2, "use a duration").await?;
+    let figures = "source 1.0 MiB, peers 1.0 MiB, across zones unknown";
+    let fleet = Fleet::launch(1, "", &["", ""]).await?;
+    fleet.stage("other@r1", &[0]).await?;
+    let began = mooncake_proto::time::rfc3339(std::time::UNIX_EPOCH.elapsed()?.as_millis().try_into()?);
+    fleet.pin("create --all", "chat@v1", &[0, 1]).await?;
+    fleet.pin("update", "chat@v2", &[0, 1]).await?;
+    for filter in ["--pin=chat".into(), format!("--since={began}")] {
+        fleet.prints(&format!("jobs {filter}"), figures).await?;
+        assert!(!fleet.ok(&format!("jobs {filter}")).await?.contains("other"));
     }
+    assert!(fleet.ok("jobs --since=1h").await?.contains("other"));
+    fleet.fails("jobs --since=yesterday", 2, "use a duration").await?;
     Ok(())
 }

@@ -268,11 +268,9 @@ async fn other_users_cannot_read_what_a_master_stores() -> Result<()> {
 
 #[tokio::test]
 async fn restored_tokens_grant_no_access_until_they_are_confirmed() -> Result<()> {
-    // Holding the cluster version allows a downgrade to 0.7.0, so nothing here may need a newer format.
     let mut fleet = Fleet::prepare(ClusterOptions {
         masters: 1,
         clients: 1,
-        master_args: vec!["--max-cluster-version=22".into()],
         ..ClusterOptions::default()
     })
     .await?;

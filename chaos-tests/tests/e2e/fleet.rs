@@ -120,15 +120,13 @@ impl Fleet {
         })
     }
 
-    /// Starts the masters, and waits until the cluster has the latest cluster version, or the one at which it is held.
+    /// Starts the masters, and waits until the cluster has the latest cluster version.
     pub(crate) async fn start_masters(&mut self) -> Result<()> {
         for master in &mut self.cluster.masters {
             master.start()?;
         }
         self.cluster.wait_masters_ready().await?;
-        let mut flags = self.cluster.masters[0].args().iter();
-        let held = flags.find_map(|flag| flag.strip_prefix("--max-cluster-version=")?.parse().ok());
-        let version = held.unwrap_or(mooncake_state::SUPPORTED_CLUSTER_VERSION);
+        let version = mooncake_state::SUPPORTED_CLUSTER_VERSION;
         self.until("cluster", "/cluster_version", version).await
     }
 

@@ -140,20 +140,18 @@ async fn dry_run_of_a_node_removal_lists_the_models_that_only_that_node_has() ->
 
 #[tokio::test]
 async fn deletion_with_a_generation_spares_a_pin_that_was_created_again() -> Result<()> {
-    for masters in ["", "--max-cluster-version=22"] {
-        let fleet = Fleet::launch(1, masters, &[""]).await?;
-        let version = fleet.version("m@r1")?;
-        let mut deletions = Vec::new();
-        for status in [200, 409] {
-            fleet
-                .ok(&format!("pin create chat {version} --all --watch"))
-                .await?;
-            let generation = &fleet.json("pin get chat").await?["generation"];
-            deletions.push(format!("pins/chat?if_generation={generation}"));
-            assert_status(send(&fleet, "DELETE", &deletions[0], Value::Null).await?, status);
-        }
-        assert_status(send(&fleet, "DELETE", &deletions[1], Value::Null).await?, 200);
+    let fleet = Fleet::launch(1, "", &[""]).await?;
+    let version = fleet.version("m@r1")?;
+    let mut deletions = Vec::new();
+    for status in [200, 409] {
+        fleet
+            .ok(&format!("pin create chat {version} --all --watch"))
+            .await?;
+        let generation = &fleet.json("pin get chat").await?["generation"];
+        deletions.push(format!("pins/chat?if_generation={generation}"));
+        assert_status(send(&fleet, "DELETE", &deletions[0], Value::Null).await?, status);
     }
+    assert_status(send(&fleet, "DELETE", &deletions[1], Value::Null).await?, 200);
     Ok(())
 }
 

@@ -21,30 +21,28 @@ fn ids(list: &Value) -> String {
 
 #[tokio::test]
 async fn draining_a_rack_moves_no_copy_to_a_node_of_the_same_rack() -> Result<()> {
-    for masters in ["", "--max-cluster-version=22"] {
-        let mut fleet = Fleet::launch(1, masters, &RACKS).await?;
-        let versions = [
-            fleet.stage("one@r1", &[0]).await?,
-            fleet.stage("two@r1", &[1, 2]).await?,
-        ];
-        assert_eq!(
-            ids(&fleet.json("nodes drain --selector=rack=a --watch").await?),
-            "n0:1n1:1n2:1"
-        );
-        assert!(versions.iter().all(|version| fleet.has(3, version)));
-        assert!(!fleet.has(1, &versions[0]) && !fleet.has(2, &versions[0]) && !fleet.has(0, &versions[1]));
-        assert_eq!(
-            ids(&fleet.json("nodes --status=draining").await?["nodes"]),
-            "n0:1n1:1n2:1"
-        );
-        fleet.ok("nodes undrain n2").await?;
-        fleet.stop(0).await?;
-        fleet.stop(1).await?;
-        fleet
-            .fails("nodes remove -l rack=a", 2, "not removed: n2:1")
-            .await?;
-        assert_eq!(ids(&fleet.json("nodes").await?["nodes"]), "n2:1n3:1");
-    }
+    let mut fleet = Fleet::launch(1, "", &RACKS).await?;
+    let versions = [
+        fleet.stage("one@r1", &[0]).await?,
+        fleet.stage("two@r1", &[1, 2]).await?,
+    ];
+    assert_eq!(
+        ids(&fleet.json("nodes drain --selector=rack=a --watch").await?),
+        "n0:1n1:1n2:1"
+    );
+    assert!(versions.iter().all(|version| fleet.has(3, version)));
+    assert!(!fleet.has(1, &versions[0]) && !fleet.has(2, &versions[0]) && !fleet.has(0, &versions[1]));
+    assert_eq!(
+        ids(&fleet.json("nodes --status=draining").await?["nodes"]),
+        "n0:1n1:1n2:1"
+    );
+    fleet.ok("nodes undrain n2").await?;
+    fleet.stop(0).await?;
+    fleet.stop(1).await?;
+    fleet
+        .fails("nodes remove -l rack=a", 2, "not removed: n2:1")
+        .await?;
+    assert_eq!(ids(&fleet.json("nodes").await?["nodes"]), "n2:1n3:1");
     Ok(())
 }
 

@@ -310,13 +310,17 @@ async fn leadership_transfer_makes_the_requested_master_the_leader() -> Result<(
     Ok(())
 }
 
+/// A master that supports one more cluster version than this release.
+const NEW: &str = "examples/next_cluster_version";
+
 #[tokio::test]
 async fn one_master_holds_the_cluster_version_until_it_restarts_without_the_flag() -> Result<()> {
-    const HELD: u32 = mooncake_state::MIN_CLUSTER_VERSION;
-    const NEWEST: u32 = mooncake_state::SUPPORTED_CLUSTER_VERSION;
+    const HELD: u32 = mooncake_state::SUPPORTED_CLUSTER_VERSION;
+    const NEWEST: u32 = HELD + 1;
     let flag = format!("--max-cluster-version={HELD}");
     let mut cluster = Cluster::prepare(&ClusterOptions {
         clients: 0,
+        master_programs: vec![NEW; 3],
         ..ClusterOptions::default()
     })?;
     cluster.masters[2].args_mut().push(flag.clone());
@@ -346,6 +350,7 @@ async fn one_master_holds_the_cluster_version_until_it_restarts_without_the_flag
 
     // A hold that comes too late neither lowers the version nor keeps its master out.
     let four = cluster.add_master()?;
+    cluster.masters[four].set_program(binary_path(NEW)?);
     cluster.masters[four].args_mut().push(flag);
     cluster.masters[four].start()?;
     listens(&cluster, four).await?;
@@ -370,7 +375,6 @@ async fn one_master_holds_the_cluster_version_until_it_restarts_without_the_flag
 
 #[tokio::test]
 async fn the_cluster_version_rises_when_all_support_it_and_keeps_old_programs_out() -> Result<()> {
-    const NEW: &str = "examples/next_cluster_version";
     const NOW: u32 = mooncake_state::SUPPORTED_CLUSTER_VERSION;
     let (old, new) = (binary_path(MASTER)?, binary_path(NEW)?);
     ensure!(

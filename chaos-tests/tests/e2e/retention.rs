@@ -224,26 +224,6 @@ async fn prune_counts_file_subsets_of_the_same_directory_contents_as_one_version
 }
 
 #[tokio::test]
-async fn prune_at_a_held_cluster_version_spares_used_copies_and_stopped_nodes() -> Result<()> {
-    let mut fleet = Fleet::launch(1, "--max-cluster-version=22", &["", ""]).await?;
-    let versions = fleet.nightly(4, &[0, 1]).await?;
-    fleet.ok("distribute m@r2 --all --watch").await?;
-    fleet.stop(1).await?;
-    let _engine = fleet.open(0, &versions[0])?;
-    fleet
-        .prints("models prune m --keep=1 --yes", "deleted 1 of 4")
-        .await?;
-    assert_eq!(
-        versions
-            .iter()
-            .map(|it| fleet.copy(0, it).exists())
-            .collect::<Vec<_>>(),
-        [true, true, false, true]
-    );
-    fleet.prints("models deletions", "no pending").await
-}
-
-#[tokio::test]
 async fn a_prune_sees_the_use_of_the_smallest_of_many_files() -> Result<()> {
     let fleet = Fleet::start(&[""]).await?;
     let names = Vec::from_iter((1..=300).map(|size| (format!("{size}.bin"), size)));

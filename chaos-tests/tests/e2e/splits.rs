@@ -263,29 +263,27 @@ async fn old_and_restored_masters_both_report_the_split_if_one_node_has_both_add
 #[tokio::test]
 #[ignore = "slow"]
 async fn old_masters_without_nodes_report_being_superseded_until_one_is_force_recovered() -> Result<()> {
-    for flags in ["", "--max-cluster-version=22"] {
-        let mut fleet = Fleet::launch(3, flags, &[""]).await?;
-        recover_first_master(&mut fleet).await?;
-        wait_sessions(&fleet, 0, 1).await?;
-        fleet.cluster.clients[0].kill();
-        for master in [1, 2] {
-            fleet.cluster.masters[master].start()?;
-            wait_readiness(&fleet, master, "is superseded").await?;
-        }
-        fleet.cluster.clients[0].start()?;
-        wait_sessions(&fleet, 0, 1).await?;
-
-        fleet.cluster.masters.iter_mut().for_each(|master| master.kill());
-        let dir = format!("--data-dir={}", fleet.cluster.data_dirs[1].display());
-        assert_eq!(
-            run_to_end(MASTER, &["recover".into(), "--force-new-cluster".into(), dir])
-                .await?
-                .0,
-            0
-        );
-        fleet.cluster.masters[1].start()?;
-        wait_sessions(&fleet, 1, 1).await?;
+    let mut fleet = Fleet::launch(3, "", &[""]).await?;
+    recover_first_master(&mut fleet).await?;
+    wait_sessions(&fleet, 0, 1).await?;
+    fleet.cluster.clients[0].kill();
+    for master in [1, 2] {
+        fleet.cluster.masters[master].start()?;
+        wait_readiness(&fleet, master, "is superseded").await?;
     }
+    fleet.cluster.clients[0].start()?;
+    wait_sessions(&fleet, 0, 1).await?;
+
+    fleet.cluster.masters.iter_mut().for_each(|master| master.kill());
+    let dir = format!("--data-dir={}", fleet.cluster.data_dirs[1].display());
+    assert_eq!(
+        run_to_end(MASTER, &["recover".into(), "--force-new-cluster".into(), dir])
+            .await?
+            .0,
+        0
+    );
+    fleet.cluster.masters[1].start()?;
+    wait_sessions(&fleet, 1, 1).await?;
     Ok(())
 }
 

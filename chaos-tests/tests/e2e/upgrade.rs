@@ -6,7 +6,7 @@
 //! a quota, and the pin `trained` with two pushed versions, the second of them held. Release 63c6374 gives that pin
 //! steps and a reload limit, and a31f5c9 a good version. Release 2a01fce adds the model `contradicted`, which was
 //! sealed although a file has another checksum than was declared. Release d58acf2 refuses such a model, and has
-//! everything else.
+//! everything else. Release 886c058 adds a revoked key and the cost of jobs.
 
 use crate::{
     JOB,
@@ -221,6 +221,15 @@ async fn check_good_version(fleet: &mut Fleet) -> Result<()> {
     Model::existing(&fleet.sources.join("trained-1"), "trained").assert_equal(directory.trim())
 }
 
+async fn check_revoked_keys_and_costs(fleet: &mut Fleet) -> Result<()> {
+    check_good_version(fleet).await?;
+    let keys = fleet.json("certs list").await?;
+    assert!(keys["revoked"].to_string().contains(&"7".repeat(64)), "{keys:#}");
+    let job = fleet.cluster.job("staged").await?;
+    assert_eq!(job["cost"]["source_bytes"], 4 * BLOCK_BYTES, "{job:#}");
+    Ok(())
+}
+
 async fn check_recorded_mismatch(fleet: &mut Fleet) -> Result<()> {
     check_good_version(fleet).await?;
     // Cluster version 21 did not store a pin's whole request, so the export warns and still applies.
@@ -350,15 +359,35 @@ async fn a_backup_of_d58acf2_restores_with_all_its_state() -> Result<()> {
 }
 
 #[tokio::test]
+async fn data_directories_of_886c058_open_with_revoked_keys_and_costs() -> Result<()> {
+    check_revoked_keys_and_costs(&mut unpack("886c058").await?).await
+}
+
+#[tokio::test]
+async fn a_backup_of_886c058_restores_with_revoked_keys_and_costs() -> Result<()> {
+    check_revoked_keys_and_costs(&mut restore("886c058").await?).await
+}
+
+#[tokio::test]
+async fn pins_of_a_backup_from_before_cluster_version_23_wait_for_their_nodes() -> Result<()> {
+    let mut fleet = restore("d58acf2").await?;
+    fleet.cluster.secure()?;
+    fleet.start_masters().await?;
+    let pin = fleet.cluster.get("/api/v1/pins/chat").await?;
+    assert!(pin["unconfirmed"].is_object(), "{pin:#}");
+    Ok(())
+}
+
+#[tokio::test]
 async fn too_low_max_cluster_version_prevents_startup_only_if_the_data_is_as_old() -> Result<()> {
-    let hold = ["--max-cluster-version=21".to_owned()];
-    let mut fleet = unpack("2a01fce").await?;
+    let hold = ["--max-cluster-version=22".to_owned()];
+    let mut fleet = unpack("d58acf2").await?;
     let before = log::read(&fleet.cluster.data_dirs[0], DEFAULT_CLUSTER_ID, 1).await?;
     let master = &mut fleet.cluster.masters[0];
     master.start_with(&hold)?;
     assert_eq!(master.wait_exit(JOB).await?.code(), Some(3));
     assert!(
-        master.log().contains("is at cluster version 21"),
+        master.log().contains("is at cluster version 22"),
         "{}",
         master.log()
     );

@@ -566,7 +566,6 @@ impl Task {
     async fn probe(&self, source: &str) -> Result<(), TaskFailure> {
         let request = ListSource {
             names_only: true,
-            allows_new_formats: true,
             request: ListRequest {
                 source: source.to_owned(),
                 keep_metadata: true,

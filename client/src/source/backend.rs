@@ -71,8 +71,6 @@ pub(super) struct Lister<'a> {
     pub(super) refusals: AtomicU32,
     /// Read nothing of the files, and judge them by their names and sizes.
     pub(super) names_only: bool,
-    /// See [`mooncake_proto::api::ListSource::allows_new_formats`].
-    pub(super) allows_new_formats: bool,
     /// The hub's files that are being read, with their download links.
     pub(super) hub_files: parking_lot::Mutex<HashMap<Url, Arc<Target>>>,
 }
@@ -102,7 +100,6 @@ impl<'a> Lister<'a> {
             shared,
             config,
             names_only: false,
-            allows_new_formats: false,
             hub_files: Default::default(),
         })
     }

@@ -130,8 +130,7 @@ async fn entries(
     for _ in 0..MAX_PAGES {
         let (page, next) = get_json::<Vec<TreeEntry>>(lister, hub, url.clone()).await?;
         for file in page.into_iter().filter(|entry| entry.r#type == "file") {
-            let checksum = file.checksum(lister.allows_new_formats);
-            let checksum = checksum.map_err(|why| why.failure(&lister.subject))?;
+            let checksum = file.checksum().map_err(|why| why.failure(&lister.subject))?;
             let is_selected = match std::path::Path::new(&file.path).starts_with(&hub.path) {
                 true => filter.accept(&file.path)?,
                 false => filter.is_signature(&file.path),
@@ -170,7 +169,7 @@ impl Backend for HubPath {
         let (described, _) =
             get_json::<Revision>(lister, self, api(self, "revision", &self.revision)?).await?;
         let sha = described.sha;
-        let checked = described.format.check(&sha, lister.allows_new_formats);
+        let checked = described.format.check(&sha);
         checked.map_err(|why| why.failure(&lister.subject))?;
         let given_id = match &*self.org {
             NO_ORGANIZATION => self.name.clone(),

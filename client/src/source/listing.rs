@@ -34,7 +34,6 @@ pub(crate) async fn list_source(
         wants_signature,
         names_only,
         is_detailed,
-        allows_new_formats,
         ..
     }: ListSource,
     allow: &AllowList,
@@ -59,7 +58,6 @@ pub(crate) async fn list_source(
         backends::open,
     )?;
     (lister.given, lister.names_only) = (request.model.clone(), names_only);
-    lister.allows_new_formats = allows_new_formats;
     let source = backends::open(&location)?;
     let list = async {
         let mut tree = source.list(&lister, filter.clone()).await?;

@@ -13,6 +13,7 @@ use mooncake_runtime::backoff;
 use reqwest::{Method, StatusCode};
 use serde::{Serialize, de::DeserializeOwned};
 use std::{
+    any::Any,
     sync::atomic::{AtomicBool, AtomicUsize, Ordering},
     time::{Duration, Instant},
 };
@@ -49,11 +50,25 @@ struct Endpoint {
 }
 
 /// The result of a request to one endpoint.
-enum Attempt<T> {
+enum Attempt<T = Parsed> {
     Success(T),
     Refused(Error),
     /// The request can be retried. Holds the error, and the delay that the server asked for.
     Retry(String, Option<Duration>),
+}
+
+/// A response of any type. Retries work on this, so that their code is not compiled again for each route.
+type Parsed = Box<dyn Any + Send>;
+type Parser = fn(&[u8]) -> serde_json::Result<Parsed>;
+
+/// What every attempt of a call sends, and how it reads the response.
+#[derive(Clone, Copy)]
+struct Call<'a> {
+    method: &'a Method,
+    path: &'a [&'a str],
+    query: &'a [(&'a str, String)],
+    body: Option<&'a [u8]>,
+    parse: Parser,
 }
 
 impl Client {
@@ -110,7 +125,7 @@ impl Client {
     }
 
     /// Like [`Self::call`] for a POST that lists a source. It is retried for as long as the listing continues.
-    pub(crate) async fn post_listing<T: DeserializeOwned>(
+    pub(crate) async fn post_listing<T: DeserializeOwned + Send + 'static>(
         &self,
         path: &[&str],
         body: &impl Serialize,
@@ -162,7 +177,7 @@ impl Client {
     }
 
     /// Sends a request to any route. It may take `extra` longer than the client's timeout. An overdue GET is hedged.
-    pub async fn call<T: DeserializeOwned>(
+    pub async fn call<T: DeserializeOwned + Send + 'static>(
         &self,
         method: Method,
         path: &[&str],
@@ -175,7 +190,7 @@ impl Client {
     }
 
     /// [`Self::call`] with a choice of hedging, which is safe only if copies of the request may run concurrently.
-    pub(crate) async fn exchange<T: DeserializeOwned>(
+    pub(crate) async fn exchange<T: DeserializeOwned + Send + 'static>(
         &self,
         method: Method,
         path: &[&str],
@@ -184,8 +199,21 @@ impl Client {
         extra: Duration,
         is_hedged: bool,
     ) -> Result<T> {
-        let timeout = self.timeout + extra;
         let body = body.map(|b| serde_json::to_vec(b).expect("plain data always encodes"));
+        let call = Call {
+            method: &method,
+            path,
+            query,
+            body: body.as_deref(),
+            parse: |bytes| Ok(Box::new(serde_json::from_slice::<T>(bytes)?)),
+        };
+        let parsed = self.retry(call, extra, is_hedged).await?;
+        Ok(*parsed.downcast().expect("the call's parser returns this type"))
+    }
+
+    /// Tries the endpoints in turn until one gives a final response.
+    async fn retry(&self, call: Call<'_>, extra: Duration, is_hedged: bool) -> Result<Parsed> {
+        let timeout = self.timeout + extra;
         let mut why = vec![String::new(); self.endpoints.len()];
         let begin = Instant::now();
         for round in 0..ROUNDS {
@@ -198,8 +226,8 @@ impl Client {
                 let has_alternative = round == 0 && n + 1 < self.endpoints.len();
                 let endpoint = &self.endpoints[index];
                 let tried = tokio::select! {
-                    tried = endpoint.send(&method, path, query, body.as_deref(), timeout) => tried,
-                    tried = endpoint.hedge(&method, path, query, body.as_deref(), extra), if is_hedged => tried,
+                    tried = endpoint.send(call, timeout) => tried,
+                    tried = endpoint.hedge(call, extra), if is_hedged => tried,
                     () = endpoint.frozen(), if has_alternative => {
                         Attempt::Retry("it does not respond, not even to /livez".into(), None)
                     }
@@ -262,41 +290,36 @@ impl Endpoint {
     /// A load balancer may have sent the original to a frozen master, which no probe can reveal. The original still
     /// occupies its connection, so a duplicate is balanced anew. A duplicate of a long poll omits `wait`, because that
     /// time has already passed.
-    async fn hedge<T: DeserializeOwned>(
-        &self,
-        method: &Method,
-        path: &[&str],
-        query: &[(&str, String)],
-        body: Option<&[u8]>,
-        due: Duration,
-    ) -> Attempt<T> {
+    async fn hedge(&self, call: Call<'_>, due: Duration) -> Attempt {
         let mut next = tokio::time::Instant::now() + due + HEDGE_INTERVAL;
-        let query = Vec::from_iter(query.iter().filter(|(name, _)| *name != "wait").cloned());
+        let query = Vec::from_iter(call.query.iter().filter(|(name, _)| *name != "wait").cloned());
         loop {
             tokio::time::sleep_until(next).await;
             next = tokio::time::Instant::now() + HEDGE_INTERVAL;
-            match self.send(method, path, &query, body, HEDGE_INTERVAL).await {
+            match self
+                .send(
+                    Call {
+                        query: &query,
+                        ..call
+                    },
+                    HEDGE_INTERVAL,
+                )
+                .await
+            {
                 Attempt::Retry(..) => {}
                 settled => return settled,
             }
         }
     }
 
-    async fn send<T: DeserializeOwned>(
-        &self,
-        method: &Method,
-        path: &[&str],
-        query: &[(&str, String)],
-        body: Option<&[u8]>,
-        timeout: Duration,
-    ) -> Attempt<T> {
+    async fn send(&self, call: Call<'_>, timeout: Duration) -> Attempt {
         let mut request = self
             .client
-            .request(method.clone(), self.url(path))
-            .query(query)
+            .request(call.method.clone(), self.url(call.path))
+            .query(call.query)
             .headers(self.headers.clone())
             .timeout(timeout);
-        if let Some(body) = body {
+        if let Some(body) = call.body {
             request = request
                 .header("content-type", "application/json")
                 .body(body.to_vec());
@@ -335,7 +358,16 @@ impl Endpoint {
                 }
             }
         }
-        classify(status, &bytes, after)
+        if !status.is_success() {
+            return classify(status, &bytes, after);
+        }
+        match (call.parse)(&bytes) {
+            Ok(parsed) => Attempt::Success(parsed),
+            Err(e) => Attempt::Retry(
+                format!("responded {status} with an unexpected body ({e}): is it a master?"),
+                None,
+            ),
+        }
     }
 
     /// Streams a GET's body to `take`. `timeout` applies to the response headers and to each piece of the body.
@@ -386,16 +418,8 @@ impl Endpoint {
     }
 }
 
-fn classify<T: DeserializeOwned>(status: StatusCode, body: &[u8], after: Option<Duration>) -> Attempt<T> {
-    if status.is_success() {
-        return match serde_json::from_slice(body) {
-            Ok(answer) => Attempt::Success(answer),
-            Err(e) => Attempt::Retry(
-                format!("responded {status} with an unexpected body ({e}): is it a master?"),
-                None,
-            ),
-        };
-    }
+/// Decides whether an error response is final.
+fn classify<T>(status: StatusCode, body: &[u8], after: Option<Duration>) -> Attempt<T> {
     let problem: Option<Problem> = serde_json::from_slice(body).ok();
     let code = problem.as_ref().map(|p| p.code);
     let elsewhere = status.is_server_error()

@@ -69,17 +69,29 @@ fn flag(is_set: bool) -> Option<String> {
 }
 
 impl Client {
-    async fn get<T: DeserializeOwned>(&self, path: &[&str], query: &[(&str, String)]) -> Result<T> {
+    async fn get<T: DeserializeOwned + Send + 'static>(
+        &self,
+        path: &[&str],
+        query: &[(&str, String)],
+    ) -> Result<T> {
         self.call(Method::GET, &v1(path), query, NO_BODY, Duration::ZERO)
             .await
     }
 
-    async fn post<T: DeserializeOwned>(&self, path: &[&str], body: Option<&impl Serialize>) -> Result<T> {
+    async fn post<T: DeserializeOwned + Send + 'static>(
+        &self,
+        path: &[&str],
+        body: Option<&impl Serialize>,
+    ) -> Result<T> {
         self.call(Method::POST, &v1(path), &[], body, Duration::ZERO)
             .await
     }
 
-    async fn delete<T: DeserializeOwned>(&self, path: &[&str], query: &[(&str, String)]) -> Result<T> {
+    async fn delete<T: DeserializeOwned + Send + 'static>(
+        &self,
+        path: &[&str],
+        query: &[(&str, String)],
+    ) -> Result<T> {
         self.call(Method::DELETE, &v1(path), query, NO_BODY, Duration::ZERO)
             .await
     }
@@ -143,13 +155,19 @@ impl Client {
     }
 
     /// Creates a job from a source. `T` is a [`JobDetails`], or a [`JobPreview`] for a dry run.
-    pub async fn create_source_job<T: DeserializeOwned>(&self, request: &SourceJob) -> Result<T> {
+    pub async fn create_source_job<T: DeserializeOwned + Send + 'static>(
+        &self,
+        request: &SourceJob,
+    ) -> Result<T> {
         self.post_listing(&v1(&["model-distribution", "jobs"]), request, LISTING_TIME)
             .await
     }
 
     /// Like [`Self::create_source_job`], from a manifest.
-    pub async fn create_manifest_job<T: DeserializeOwned>(&self, request: &ManifestJob) -> Result<T> {
+    pub async fn create_manifest_job<T: DeserializeOwned + Send + 'static>(
+        &self,
+        request: &ManifestJob,
+    ) -> Result<T> {
         self.post(&["model-distribution", "jobs"], Some(request)).await
     }
 
@@ -224,7 +242,10 @@ impl Client {
     }
 
     /// Creates a job whose files the caller uploads. `T` is a [`JobDetails`], or a [`JobPreview`] for a dry run.
-    pub async fn create_push<T: DeserializeOwned>(&self, request: &PushRequest) -> Result<T> {
+    pub async fn create_push<T: DeserializeOwned + Send + 'static>(
+        &self,
+        request: &PushRequest,
+    ) -> Result<T> {
         self.post(&["pushes"], Some(request)).await
     }
 
@@ -243,7 +264,7 @@ impl Client {
     }
 
     /// The versions that match.
-    pub async fn filtered_models(&self, mut filter: ModelFilter) -> Result<ModelList> {
+    pub async fn filtered_models(&self, filter: ModelFilter) -> Result<ModelList> {
         let mut all = ModelList {
             models: Vec::new(),
             next_page_token: None,
@@ -260,15 +281,7 @@ impl Client {
                 ("limit", Some(PAGE.to_string())),
                 ("page_token", all.next_page_token.clone()),
             ]);
-            let page: ModelList = match self.get(&["models"], &query).await {
-                // Masters of 0.7.0 refuse `brief`, so retry without it and receive every placement.
-                Err(error)
-                    if error.is(ProblemCode::InvalidParameter) && std::mem::take(&mut filter.is_brief) =>
-                {
-                    continue;
-                }
-                page => page?,
-            };
+            let page: ModelList = self.get(&["models"], &query).await?;
             all.models.extend(page.models);
             all.next_page_token = page.next_page_token;
             if all.next_page_token.is_none() {
@@ -399,19 +412,12 @@ impl Client {
 
     /// A node's labels, and where they come from.
     pub async fn labels(&self, id: &NodeId) -> Result<NodeLabels> {
-        Ok(of_node(
-            id,
-            self.get(&["nodes", id.as_str(), "labels"], &[]).await?,
-        ))
+        self.get(&["nodes", id.as_str(), "labels"], &[]).await
     }
 
     /// Changes a node's labels.
     pub async fn label_node(&self, id: &NodeId, request: &LabelNode) -> Result<NodeLabels> {
-        Ok(of_node(
-            id,
-            self.post(&["nodes", id.as_str(), "labels"], Some(request))
-                .await?,
-        ))
+        self.post(&["nodes", id.as_str(), "labels"], Some(request)).await
     }
 
     /// All nodes and pins at one instant.
@@ -596,13 +602,5 @@ impl Client {
     /// Tells a node which version an engine has loaded.
     pub async fn report_engine(&self, request: &EngineReport) -> Result<()> {
         self.post(&["engines"], Some(request)).await.map(|IgnoredAny| ())
-    }
-}
-
-/// Fills in the node's id, which masters of 0.7.0 omit from the response.
-fn of_node(id: &NodeId, labels: NodeLabels) -> NodeLabels {
-    NodeLabels {
-        node_id: id.to_string(),
-        ..labels
     }
 }

@@ -10,7 +10,7 @@
 #   RDMA_TEST_SIZE_MIB   size of the model: 64; with --all 256 for a plain job, the relays and the two machines
 #   RDMA_TEST_KERNELS    of --all: "stock 6.12"; see run.sh for what can stand there
 #   RDMA_TEST_BIN_DIR    test the programs in this directory, and build none. For --all, the client needs failpoints
-#   RDMA_TEST_OLD_CLIENT for the test old_client: a client of the last release [default: build d58acf2's, once]
+#   RDMA_TEST_OLD_CLIENT for the test old_client: a client of the last release [default: build 886c058's, once]
 #   RDMA_SHORT_LIMIT_S   the short set fails if it takes longer: 180 with RDMA_VM_ACCEL=kvm. Under emulation, which is as
 #                        fast as what else the host does lets it be, that is only judged if this is set
 set -euo pipefail
@@ -80,7 +80,7 @@ fi
 bin=${RDMA_TEST_BIN_DIR:-$CARGO_TARGET_DIR/debug}
 [ -n "${RDMA_TEST_BIN_DIR:-}" ] || scripts/build.sh --quiet "${mooncake_test_build[@]}" --example=rdma_probe
 if [[ $all || " ${tests[*]} " = *" old_client "* ]]; then
-    RDMA_TEST_OLD_CLIENT=${RDMA_TEST_OLD_CLIENT:-$(scripts/release-bin.sh d58acf2)/mooncake_client}
+    RDMA_TEST_OLD_CLIENT=${RDMA_TEST_OLD_CLIENT:-$(scripts/release-bin.sh 886c058)/mooncake_client}
 fi
 programs=()
 for program in mooncake_master mooncake_client mooncakectl rdma_probe; do

@@ -144,7 +144,7 @@ pub(crate) fn check_enforced(changed: &KeyChanged) -> Result<(), Failure> {
     if changed.details.revoked_at.is_some() && !changed.cannot_enforce.is_empty() {
         problems.push(format!(
             "the key is not locked out everywhere. These cannot enforce a revocation: {}. Each needs TLS with --tls-mode \
-             require, and a later release than 0.7.0",
+             require",
             all(&changed.cannot_enforce)
         ));
     }

@@ -47,7 +47,7 @@ pub(super) fn compare(survey: &Survey, check: &mut Check) {
             check.warn("version_held", cause, remedy);
         }
         formats
-            .entry(supported.map_or("3 or lower".into(), |version| version.to_string()))
+            .entry(supported.map_or("unknown".into(), |version| version.to_string()))
             .or_default()
             .push(&host.name);
     }

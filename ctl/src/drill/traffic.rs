@@ -47,7 +47,7 @@ impl<'a> Registers<'a> {
     }
 
     pub(super) async fn create(&self) -> Result<(), Failure> {
-        match self.create_token(LOCK, DRILL_TEAMS[0]).await {
+        match self.take_lock().await {
             Err(error) if error.is(ProblemCode::TokenConflict) => {
                 return Err(Failure::usage(format!(
                     "another drill is running. If it was killed, run `mooncakectl token revoke {LOCK}`"
@@ -57,30 +57,22 @@ impl<'a> Registers<'a> {
         }
         self.has_lock.set(true);
         for team in DRILL_TEAMS {
-            match self.api.set_quota(team, &quota(Some(1))).await {
-                // On masters of 0.7.0, a team must first be created by issuing a token for it.
-                Err(error) if error.is(ProblemCode::NotFound) => {
-                    self.create_token(team, team).await?;
-                    self.api.set_quota(team, &quota(Some(1))).await?;
-                    self.api.revoke_token(team).await?;
-                }
-                result => drop(result?),
-            }
+            self.api.set_quota(team, &quota(Some(1))).await?;
         }
         Ok(())
     }
 
-    /// Creates a token for the team, with a random secret that is discarded.
-    async fn create_token(&self, name: &str, team: &str) -> Result<(), Failure> {
+    /// Creates the token [`LOCK`], with a random secret that is discarded.
+    async fn take_lock(&self) -> Result<(), Failure> {
         let sha256 = Some(Digest::sha256(uuid::Uuid::new_v4().as_bytes()).to_string());
         let request = CreateToken {
-            name: name.into(),
+            name: LOCK.into(),
             role: Role::Read,
             sha256,
             models: None,
             sources: None,
             expires_in_s: None,
-            team: Some(team.into()),
+            team: Some(DRILL_TEAMS[0].into()),
             shared_models: Vec::new(),
         };
         self.api.create_token(&request).await?;

@@ -43,7 +43,7 @@ pub(super) async fn run(api: &Api, args: &PruneArgs, format: Format) -> Result<(
         true => Ok(()),
         false => Err(Failure::Job(format!(
             "cannot tell whether versions are in use on {}, so those stay. A node cannot see open files on NFS, and does not report \
-             them while it is disconnected or runs 0.7.0. Use `mooncakectl models delete` for a version that you know is unused",
+             them while it is disconnected. Use `mooncakectl models delete` for a version that you know is unused",
             names(&report.unknown_nodes)
         ))),
     }

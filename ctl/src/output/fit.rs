@@ -3,8 +3,7 @@
 use super::{bytes, line, names, version};
 use mooncake_proto::api::Fit;
 
-/// Describes whether the model fits on the nodes. The text is empty if there are no nodes, or if the masters run an
-/// earlier release.
+/// Describes whether the model fits on the nodes. The text is empty if there are no nodes, or no dry run.
 pub(crate) fn fit_lines(fit: Option<&Fit>) -> String {
     let Some(fit) = fit.filter(|fit| fit.nodes > 0) else {
         return String::new();

@@ -94,10 +94,6 @@ pub(super) fn last_use(is_in_use: bool, at: Option<&str>) -> String {
 /// Describes what keeps the version. Without `-o wide`, it names no nodes or jobs, and omits the branch or tag of a
 /// version that a pin keeps.
 pub(super) fn kept_by(model: &ModelView) -> String {
-    // Masters of 0.7.0 send neither a label nor the usage.
-    if model.label.is_empty() {
-        return "unknown".into();
-    }
     let holds = &model.usage.kept_by;
     let has_pin = holds.iter().any(|hold| hold.kind == HoldKind::Pin);
     let described = holds.iter().filter_map(|hold| match hold.kind {

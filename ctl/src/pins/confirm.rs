@@ -81,7 +81,7 @@ pub(super) fn comparison(details: &PinDetails) -> Option<String> {
     }
     if !unconfirmed.silent_nodes.is_empty() {
         let nodes = names(&unconfirmed.silent_nodes);
-        text += &format!(". No link is reported by {nodes} (down, empty, or running 0.7.0)");
+        text += &format!(". No link is reported by {nodes} (down or empty)");
     }
     Some(escape(&text).into())
 }

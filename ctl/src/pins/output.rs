@@ -52,18 +52,14 @@ pub(crate) fn stop_advice(pin: &str, current: &ModelRef, good: Option<&ModelRef>
     )
 }
 
-/// Returns the warning for a pin whose rollout had stopped before a change that kept its version.
-pub(super) fn stop_warning(PinDetails { pin, rollout, .. }: &PinDetails) -> String {
-    let (name, good) = (&pin.name, rollout.good_version.as_ref());
-    match rollout.reloads_stopped {
-        Some(_) => format!(
-            "warning: the rollout of pin {name} stays stopped. {}",
-            stop_advice(name, &pin.current.model_ref, good)
-        ),
-        None => format!(
-            "warning: the rollout of pin {name} is no longer stopped, because before cluster version 22 a limit of 100% resumes it. Roll back unless the version is sound"
-        ),
-    }
+/// Returns a warning if the pin's rollout is still stopped after a change that kept its version.
+pub(super) fn stop_warning(PinDetails { pin, rollout, .. }: &PinDetails) -> Option<String> {
+    rollout.reloads_stopped.as_ref()?;
+    let advice = stop_advice(&pin.name, &pin.current.model_ref, rollout.good_version.as_ref());
+    Some(format!(
+        "warning: the rollout of pin {} stays stopped. {advice}",
+        pin.name
+    ))
 }
 
 fn optional(value: Option<impl ToString>) -> String {

@@ -80,29 +80,29 @@ mod tests {
 
     #[test]
     fn cluster_version_rises_to_the_highest_that_all_masters_support() {
-        assert_eq!(next_step(1, 23, &[]), Step::Raise(23));
-        assert_eq!(next_step(1, 23, &[(2, Some(24)), (3, Some(23))]), Step::Raise(23));
+        assert_eq!(next_step(1, 24, &[]), Step::Raise(24));
+        assert_eq!(next_step(1, 24, &[(2, Some(25)), (3, Some(24))]), Step::Raise(24));
         assert_eq!(
-            next_step(18, 23, &[(2, Some(22)), (3, Some(23))]),
-            Step::Raise(22)
+            next_step(18, 24, &[(2, Some(23)), (3, Some(24))]),
+            Step::Raise(23)
         );
-        assert_eq!(next_step(22, 23, &[(2, Some(22)), (3, Some(23))]), Step::Stay);
+        assert_eq!(next_step(23, 24, &[(2, Some(23)), (3, Some(24))]), Step::Stay);
     }
 
     #[test]
     fn unresponsive_master_limits_the_cluster_version_to_the_oldest_supported_one() {
-        assert_eq!(next_step(4, 23, &[(2, None), (3, Some(23))]), Step::Raise(22));
-        assert_eq!(next_step(22, 23, &[(2, None), (3, Some(23))]), Step::Stay);
+        assert_eq!(next_step(4, 24, &[(2, None), (3, Some(24))]), Step::Raise(23));
+        assert_eq!(next_step(23, 24, &[(2, None), (3, Some(24))]), Step::Stay);
     }
 
     #[test]
     fn leader_yields_to_a_master_capped_at_an_unsupported_version_unless_already_past_it() {
-        let others = [(2, Some(23)), (3, Some(limit(22, Some(18))))];
-        assert_eq!(next_step(18, 23, &others), Step::YieldTo(3));
-        assert_eq!(next_step(22, 23, &others), Step::Stay);
+        let others = [(2, Some(24)), (3, Some(limit(23, Some(18))))];
+        assert_eq!(next_step(18, 24, &others), Step::YieldTo(3));
+        assert_eq!(next_step(23, 24, &others), Step::Stay);
         assert_eq!(
-            next_step(18, 23, &[(2, Some(limit(23, Some(18))))]),
-            Step::Raise(22)
+            next_step(18, 24, &[(2, Some(limit(24, Some(18))))]),
+            Step::Raise(23)
         );
     }
 }

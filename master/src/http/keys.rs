@@ -23,7 +23,7 @@ use mooncake_proto::{
     ids::NodeId,
     time::rfc3339,
 };
-use mooncake_state::{GUARDS_CLUSTER_VERSION, KeyRecord, Reply, log::Mutation};
+use mooncake_state::{KeyRecord, Reply, log::Mutation};
 use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 use target::{Intent, Target};
 use tokio::time::{Instant, sleep};
@@ -121,11 +121,6 @@ async fn unrevoke_key(
 }
 
 async fn find(ctx: &MasterContext, request: &ChangeKey, intent: Intent) -> Result<Target, ApiError> {
-    if !ctx.consensus.state().has_guards() {
-        return Err(ApiError::refused(Reply::Gated {
-            required: GUARDS_CLUSTER_VERSION,
-        }));
-    }
     // Record the current keys first, because a master may have connected with a new key within the last second.
     keys::record(ctx, &keys::connected(ctx)).await;
     Target::find(&ctx.consensus.state(), request, intent)

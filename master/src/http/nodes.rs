@@ -86,14 +86,10 @@ async fn drain_together(ctx: &MasterContext, nodes: Vec<NodeId>) -> Result<Vec<D
     let state = ctx.consensus.state();
     let new = Vec::from_iter(nodes.iter().filter(|node| !state.is_draining(node)).cloned());
     new.iter().for_each(|node| ctx.sessions.forget_departure(node));
-    if state.has_guards() {
-        let mutations = new.chunks(MAX_AUTHORISE_NODES).map(|nodes| Mutation::DrainNodes {
-            nodes: nodes.to_vec(),
-        });
-        try_join_all(mutations.map(|mutation| commit(ctx, mutation))).await?;
-    } else {
-        try_join_all(new.iter().map(|node| set_draining(ctx, node, true))).await?;
-    }
+    let mutations = new.chunks(MAX_AUTHORISE_NODES).map(|nodes| Mutation::DrainNodes {
+        nodes: nodes.to_vec(),
+    });
+    try_join_all(mutations.map(|mutation| commit(ctx, mutation))).await?;
     new.iter()
         .for_each(|node| tracing::info!(%node, "draining the node"));
     let departures = try_join_all(nodes.iter().map(|node| check(ctx, node))).await?;

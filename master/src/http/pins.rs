@@ -535,7 +535,7 @@ async fn delete(
     let command = Mutation::DeletePin {
         name: name.clone(),
         owned: owner.map(|owner| (owner.to_owned(), deleted.generation)),
-        generation: generation.filter(|_| state.has_guards()),
+        generation,
     }
     .at(ctx.now_ms());
     if !commit(&ctx, &access, &name, command).await? {

@@ -24,7 +24,7 @@ use mooncake_proto::{
     api::{KeptVersion, ModelDeleted, ModelsPruned, PlacementState, ProblemCode, PruneModels, Role},
     ids::{ModelRef, NodeId},
 };
-use mooncake_state::{DeleteScope, Reply, State as Replicated, log::Mutation};
+use mooncake_state::{Reply, State as Replicated, log::Mutation};
 use std::{collections::BTreeSet, time::Duration};
 use utoipa_axum::routes;
 
@@ -155,9 +155,6 @@ fn judge(
                 unknown_nodes.extend(nodes.into_iter().cloned());
                 Some("a node cannot say whether it is in use".into())
             }
-            Verdict::Delete if !state.has_guards() && models.iter().any(|model| is_offline(state, model)) => {
-                Some("only nodes that are down have it".into())
-            }
             Verdict::Delete => {
                 (!models.iter().all(is_approved)).then(|| "its deletion was not approved".into())
             }
@@ -177,28 +174,11 @@ async fn delete(
     let known = models
         .iter()
         .filter_map(|model| Some((model.clone(), state.model_version(model)?.generation)));
-    let known = Vec::from_iter(known);
-    let mutations = match state.has_guards() {
-        true => Vec::from_iter(
-            known
-                .chunks(MAX_VERSIONS_PER_ENTRY)
-                .map(|models| Mutation::PruneModels {
-                    models: models.to_vec(),
-                    unused_since_ms,
-                }),
-        ),
-        // Older cluster versions have only plain deletions. Nodes cannot refuse those, so nodes that are down get none.
-        false => Vec::from_iter(
-            known
-                .into_iter()
-                .map(|(model, generation)| Mutation::DeleteModel {
-                    scope: DeleteScope::Nodes(running_nodes(state, &model).cloned().collect()),
-                    model,
-                    generation,
-                }),
-        ),
-    };
-    for mutation in mutations {
+    for models in Vec::from_iter(known).chunks(MAX_VERSIONS_PER_ENTRY) {
+        let mutation = Mutation::PruneModels {
+            models: models.to_vec(),
+            unused_since_ms,
+        };
         match ctx.consensus.commit(&mutation.at(ctx.now_ms())).await? {
             Reply::ModelInUse { detail } => return Ok(Some(detail)),
             Reply::ModelNotFound => return Ok(Some("it was deleted or replaced meanwhile".into())),
@@ -222,22 +202,6 @@ fn has_other_content(state: &Replicated, model: &ModelRef) -> bool {
     placements.any(|placement| placement.last_error.as_deref() == Some(OTHER_CONTENT))
 }
 
-fn is_offline(state: &Replicated, model: &ModelRef) -> bool {
-    running_nodes(state, model).next().is_none()
-        && state
-            .model_version(model)
-            .is_some_and(|it| !it.placements.is_empty())
-}
-
-/// The nodes with a placement that are not down.
-fn running_nodes<'a>(state: &'a Replicated, model: &ModelRef) -> impl Iterator<Item = &'a NodeId> + use<'a> {
-    let nodes = state
-        .model_version(model)
-        .into_iter()
-        .flat_map(|it| it.placements.keys());
-    nodes.filter(|node| !state.is_down(node))
-}
-
 fn add(report: &mut ModelsPruned, state: &Replicated, model_ref: ModelRef, reason: Option<String>) {
     let label = state.label(&model_ref);
     if let Some(reason) = reason {
@@ -254,21 +218,16 @@ fn add(report: &mut ModelsPruned, state: &Replicated, model_ref: ModelRef, reaso
         .total_size_bytes
         .saturating_mul(state.holders(version).count() as u64);
     report.freed_bytes = report.freed_bytes.saturating_add(freed_bytes);
-    let reached = match state.has_guards() {
-        true => Vec::from_iter(version.placements.keys()),
-        false => running_nodes(state, &model_ref).collect(),
-    };
-    let has_copy = |node: &&NodeId| {
-        let placement = &version.placements[*node];
-        placement.whole || placement.state == PlacementState::Staged
-    };
-    let name_freed = reached.len() == version.placements.len();
-    let nodes = reached.into_iter().filter(has_copy).cloned().collect();
+    let copies = version
+        .placements
+        .iter()
+        .filter(|(_, placement)| placement.whole || placement.state == PlacementState::Staged);
+    let nodes = copies.map(|(node, _)| node.clone()).collect();
     report.deleted.push(ModelDeleted {
         label,
         generation: version.generation,
         total_size_bytes: version.total_size_bytes,
-        name_freed,
+        name_freed: true,
         nodes,
         kept_by: Vec::new(),
         dry_run: report.dry_run,

@@ -1,9 +1,9 @@
 //! The third stage: whether a caller may store a version from its sources, and which name and base it gets.
 
-use super::{Origin, Resolved, content::Mismatch, listing::allows_new_formats, parts};
+use super::{Origin, Resolved, content::Mismatch, parts};
 use crate::{caller::Access, context::MasterContext, problem::ApiError};
 use mooncake_proto::{
-    api::{NEW_FORMATS_ADVICE, PUSH_SOURCE, ProblemCode, Warning, WarningCode},
+    api::{PUSH_SOURCE, ProblemCode, Warning, WarningCode},
     ids::ModelRef,
     manifest::Sources,
     text::cut,
@@ -56,11 +56,6 @@ impl Authorized {
         access.check_model(&state, &version.model)?;
         version.mismatch = version.adopt_stored(ctx).await?;
         refuse_contradicted(&state, &version, used_for)?;
-        if version.has_new_checksums && !state.is_sealed(&version.model) && !allows_new_formats(ctx) {
-            let detail =
-                format!("a file has a SHA-256 blob id or a Xet hash as its checksum. {NEW_FORMATS_ADVICE}");
-            return Err(ApiError::invalid("/manifest", detail));
-        }
         if let Some(scope) = access.scope() {
             confine_name(&state, access, &mut version)?;
             let (encoded, is_allowed) = (version.sources.bytes.clone(), scope.source_test());

@@ -134,7 +134,7 @@ fn entry(ctx: &MasterContext, identity: &Identity, job: &Placed, inline_bytes: u
         naming: version.name.as_ref().map(|name| name.naming.clone()),
         is_push,
         push_pin,
-        listing: version.listing.clone().filter(|_| state.has_guards()),
+        listing: version.listing.clone(),
         listed: version.listed.clone(),
     })
 }

@@ -6,7 +6,7 @@
 use super::{name, nodes::ranked};
 use crate::{
     context::MasterContext,
-    leader::{CallError, MAX_SEED_CANDIDATES, OUTDATED_NODE_ADVICE},
+    leader::{CallError, MAX_SEED_CANDIDATES},
     placement::Download,
     problem::ApiError,
     work::at_most,
@@ -57,11 +57,6 @@ impl Seeding<'_> {
             targets => ctx.sessions.requires_signatures(targets),
         }
     }
-}
-
-/// Whether every master and every connected node can verify the hub's SHA-256 and Xet formats.
-pub(super) fn allows_new_formats(ctx: &MasterContext) -> bool {
-    ctx.consensus.state().has_guards() && ctx.sessions.lacking_new_formats().is_empty()
 }
 
 /// Why there is no listing.
@@ -117,8 +112,8 @@ pub(super) async fn list(
     let listed = timeout(limit, async {
         let permit = slots.clone().acquire_owned().await.expect("never closed");
         let mut request = request.clone();
-        (request.wants_signature, request.allows_new_formats) =
-            (seeding.wants_signature(ctx), allows_new_formats(ctx));
+        request.wants_signature = seeding.wants_signature(ctx);
+        request.allows_new_formats = true;
         let (json, seeds) = ask_until_settled(ctx, &request, seeding).await?;
         Ok::<_, ListError>((json, seeds, Arc::new(permit)))
     });
@@ -161,13 +156,8 @@ async fn ask_until_settled(
         while !rest.is_empty() && is_worth_more_nodes(&errors) {
             let (mut seeds, denied) = ctx.sessions.with_access(rest, &request.request.source).await;
             let listers: Vec<_> = seeds.iter().filter(|node| may_list(node)).cloned().collect();
-            // A node of release 0.7.0 mistakes a Xet pointer's id for the file's, so ask an upgraded target before it.
-            let (mut order, outdated) = (listers.clone(), ctx.sessions.lacking_new_formats());
-            if order.first().is_some_and(|node| outdated.contains(node)) {
-                order.sort_by_key(|node| outdated.contains(node) || !seeding.targets.contains(node));
-            }
             without_access.extend(denied.into_iter().filter(|(node, _)| may_list(node)));
-            if let Some((lister, json)) = ask(ctx, request, &order, seeding.targets, &mut errors).await {
+            if let Some((lister, json)) = ask(ctx, request, &listers, seeding.targets, &mut errors).await {
                 seeds.retain(|node| *node != lister && errors.iter().all(|(failed, _)| failed != node));
                 seeds.insert(0, lister);
                 return Ok((json, candidates.arrange(seeds)));
@@ -195,15 +185,7 @@ async fn ask_until_settled(
             // The error of a node that got as far as the signature is more useful than that of one without credentials.
             errors.sort_by_key(|(_, error)| error.is(Code::SignatureRefused));
             return Err(match errors.pop() {
-                Some((node, mut error)) => {
-                    if error.is(Code::SourceProtocol)
-                        && ctx.sessions.lacking_new_formats().contains(&node)
-                        && let CallError::Failed { message, .. } = &mut error
-                    {
-                        *message += OUTDATED_NODE_ADVICE;
-                    }
-                    ListError::Node(node, error)
-                }
+                Some((node, error)) => ListError::Node(node, error),
                 None => unavailable("no node that could be the seed is in service".into()).into(),
             });
         }

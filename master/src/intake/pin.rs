@@ -431,11 +431,7 @@ impl ResolvedPin {
             began: self.content.as_ref().map(|_| self.began),
             unless_superseded: self.body.unless_superseded,
             request: request.map(|request| Box::new(request.into())),
-            listing: self
-                .version
-                .as_ref()
-                .and_then(|it| it.listing.clone())
-                .filter(|_| state.has_guards()),
+            listing: self.version.as_ref().and_then(|it| it.listing.clone()),
             listed: self.version.as_ref().and_then(|it| it.listed.clone()),
         }
     }

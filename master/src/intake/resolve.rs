@@ -65,8 +65,6 @@ pub(crate) struct Resolved {
     pub listing: Option<String>,
     /// The request whose listing produced this version, which the state will remember.
     pub listed: Option<ListedRequest>,
-    /// Whether a file has a kind of checksum that release 0.7.0 does not verify.
-    pub has_new_checksums: bool,
     /// How the manifest differs from the one that is stored under the same name.
     pub mismatch: Option<Mismatch>,
     /// See [`content::files_with_ids`].
@@ -91,7 +89,6 @@ impl Resolved {
             is_incomplete: false,
             listing: None,
             listed: None,
-            has_new_checksums: manifest.has_new_checksums(),
             mismatch: None,
             files_with_ids: files_with_ids.into(),
         }
@@ -149,7 +146,6 @@ impl Resolved {
             is_incomplete: false,
             listing: None,
             listed: None,
-            has_new_checksums: false,
             mismatch: None,
             files_with_ids: Arc::default(),
         })

@@ -104,7 +104,7 @@ impl SourceRequest<'_> {
         let request = key.remember(&listing, lock_of(&listing));
         let mut version = Resolved::from_listing(ctx, listing).await?;
         let (lock, is_unversioned) = (request.lock.clone(), request.is_unversioned);
-        version.listed = ctx.consensus.state().has_guards().then_some(request);
+        version.listed = Some(request);
         Ok(FromSource {
             version,
             seeds,

@@ -138,7 +138,6 @@ pub(crate) fn capabilities(register: &pb::Register) -> Capabilities {
         max_transfers: NonZeroU32::new(register.max_transfers),
         upload_limit: register.upload_limit,
         never_evicts: register.never_evicts,
-        lacks_new_formats: !register.verifies_new_formats,
         enforces_revocations: register.enforces_revocations,
     }
 }

@@ -12,7 +12,7 @@ use mooncake_raft_store::{
     Membership, NewLife, Node, NodeId, SnapshotMeta, StoredMembership, Vote, create_directory_on,
     create_private_dir, decode_snapshot_meta, is_vacant, log_id, sabotage,
 };
-use mooncake_state::State;
+use mooncake_state::{MIN_CLUSTER_VERSION, State, log::Mutation};
 use std::ops::Range;
 
 use super::cli::RestoreFlags;
@@ -62,22 +62,21 @@ pub(super) fn run(flags: &RestoreFlags, resources: Resources) -> Result<String, 
         "  revoked keys    {} stored. Repeat `mooncakectl certs revoke FINGERPRINT` for each key that was revoked after the backup\n",
         state.revoked_key_count()
     );
-    let is_guarded = sabotage::is_broken("trust_restored_pins") || state.distrust_pins();
-    let pins = match (state.pins().count(), is_guarded) {
-        (0, _) => String::new(),
-        (count, true) => format!(
+    // Use the backup's time rather than the current one, because every master must derive the same state.
+    let time_ms = state.time_ms();
+    // An earlier cluster version cannot mark pins as unconfirmed.
+    let version = state.cluster_version().max(MIN_CLUSTER_VERSION);
+    state.apply_entry(index, Mutation::SetClusterVersion { version }.at(time_ms));
+    if !sabotage::is_broken("trust_restored_pins") {
+        state.distrust_pins();
+    }
+    let pins = match state.pins().count() {
+        0 => String::new(),
+        count => format!(
             "  pins            {count} stored. Each keeps its links until all of its nodes turn out to link the backup's version, or\n\
              \x20                 until you name a version or run `mooncakectl pin confirm`\n"
         ),
-        (count, false) => format!(
-            "  pins            {count} stored. Warning: a backup of cluster version {} cannot guard them. Their links and names\n\
-             \x20                 return to the backup's versions within seconds, and engines reload. Stop `follow` first if you\n\
-             \x20                 have rolled out since\n",
-            state.cluster_version()
-        ),
     };
-    // Use the backup's time rather than the current one, because every master must derive the same state.
-    let time_ms = state.time_ms();
     raise_epoch(&mut state, index, epoch, time_ms)?;
     let new = new_life(flags, &cluster_id, epoch, term, index, &state)?;
     let disk_id = new

@@ -56,8 +56,6 @@ pub(crate) struct Capabilities {
     pub upload_limit: u64,
     /// Whether the node runs without `--evict`.
     pub never_evicts: bool,
-    /// Whether the node runs release 0.7.0, which cannot verify the hub's SHA-256 and Xet formats.
-    pub lacks_new_formats: bool,
     /// Whether the node refuses revoked keys and plaintext connections.
     pub enforces_revocations: bool,
 }

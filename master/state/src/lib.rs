@@ -93,7 +93,7 @@ pub use state::State;
 pub use team::{Member, Membership};
 pub use token::{Author, MAX_TOKENS, Restriction, Role, Token};
 pub use types::*;
-pub use version::{GUARDS_CLUSTER_VERSION, MIN_CLUSTER_VERSION, SUPPORTED_CLUSTER_VERSION};
+pub use version::{MIN_CLUSTER_VERSION, SUPPORTED_CLUSTER_VERSION};
 pub use version_request::StoredRequest;
 pub use views::{Live, LiveProgress, NodeTransports, Transfers};
 

@@ -8,12 +8,9 @@ use mooncake_proto::ids::{ModelRef, NodeId};
 use std::collections::BTreeSet;
 
 impl State {
-    /// Marks the versions of all pins as unconfirmed. Returns false if the cluster version cannot store that.
-    /// Only a restore calls this, before the state has a log.
-    pub fn distrust_pins(&mut self) -> bool {
-        if !self.has_guards() {
-            return false;
-        }
+    /// Marks the versions of all pins as unconfirmed. Only a restore calls this, before the state has a log, and after it
+    /// has raised the state to [`crate::MIN_CLUSTER_VERSION`].
+    pub fn distrust_pins(&mut self) {
         for name in Vec::from_iter(self.pins().map(|(name, _)| name.clone())) {
             let mut record = PinRecord::clone(&self.data.pins[&name]);
             let linking = self
@@ -26,7 +23,6 @@ impl State {
             }
             self.data.pins.insert(name, Shared::new(record));
         }
-        true
     }
 
     /// The pin's versions that no node may link yet.

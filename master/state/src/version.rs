@@ -7,14 +7,14 @@ use crate::{
 };
 
 /// The cluster version of the last release. A leader raises an earlier version to this before it does anything else.
-pub const MIN_CLUSTER_VERSION: u32 = 22;
+pub const MIN_CLUSTER_VERSION: u32 = 23;
 /// The cluster version from which an unchecked digest is never called verified, a pin can leave any number of nodes,
 /// labels outlive a disk, a pin stores each version's whole request and a candidate, and a stopped rollout outlasts its limit.
 pub(crate) const SAFE_DEFAULTS_CLUSTER_VERSION: u32 = 22;
 /// The cluster version from which every master serves HTTP/2, a restored pin waits for a confirmation, only listed
 /// placeholders count as no checksum, nodes decide about pruned copies, jobs record their traffic, listings are remembered, a
 /// hub's commits may have 64 digits, keys can be revoked, and deleting any pin can require its generation.
-pub const GUARDS_CLUSTER_VERSION: u32 = 23;
+pub(crate) const GUARDS_CLUSTER_VERSION: u32 = 23;
 /// The newest cluster version that this build can run under.
 pub const SUPPORTED_CLUSTER_VERSION: u32 = GUARDS_CLUSTER_VERSION;
 
@@ -23,30 +23,13 @@ impl Entry {
     pub fn required_version(&self) -> u32 {
         match self.mutation {
             Mutation::SetClusterVersion { .. } => 1,
-            Mutation::ConfirmPin { .. }
-            | Mutation::PruneModels { .. }
-            | Mutation::DeletePin {
-                generation: Some(_), ..
-            }
-            | Mutation::DrainNodes { .. }
-            | Mutation::SetNodeKey { .. }
-            | Mutation::SetMasterKey { .. }
-            | Mutation::RevokeKey { .. }
-            | Mutation::UnrevokeKey { .. } => GUARDS_CLUSTER_VERSION,
             _ => MIN_CLUSTER_VERSION,
         }
     }
 }
 
 impl State {
-    /// Whether every master serves reads over HTTP/2.
-    pub fn has_http2(&self) -> bool {
-        self.cluster_version() >= GUARDS_CLUSTER_VERSION
-    }
-
-    /// Whether entries may prune models, drain several nodes, record and revoke keys, and carry listings, traffic and a
-    /// deleted pin's generation.
-    pub fn has_guards(&self) -> bool {
+    pub(crate) fn has_guards(&self) -> bool {
         self.cluster_version() >= GUARDS_CLUSTER_VERSION
     }
 

@@ -15,7 +15,7 @@ pub struct Fit {
     pub fitting_nodes: u64,
     /// The nodes on which it does not fit.
     pub short_nodes: Vec<ShortNode>,
-    /// The nodes that did not say, because they are not connected or run an earlier release.
+    /// The nodes that did not say, because they are not connected.
     pub unknown_nodes: Vec<NodeId>,
     /// The nodes that would get a new copy.
     pub receiving_nodes: Vec<NodeId>,

@@ -30,7 +30,6 @@ pub struct LabelNode {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct NodeLabels {
     /// The node.
-    #[serde(default)]
     pub node_id: String,
     /// The result, which selectors match.
     pub labels: BTreeMap<String, String>,

@@ -32,7 +32,7 @@ pub struct ProcessKey {
     pub expires_at: Option<String>,
     /// The certificate is valid for several processes.
     pub shared: bool,
-    /// False for a node of 0.7.0, and for a process that accepts plaintext.
+    /// False for a process that accepts plaintext.
     pub enforces_revocations: bool,
 }
 
@@ -81,7 +81,7 @@ pub struct KeyChanged {
     pub nodes: Vec<NodeId>,
     /// The models of which only those nodes had a copy in service.
     pub lost_models: Vec<ModelRef>,
-    /// The processes that are not known to enforce revocations, because they run 0.7.0 or accept plaintext.
+    /// The processes that are not known to enforce revocations, because they accept plaintext.
     pub cannot_enforce: Vec<String>,
     /// The nodes that are not down, but have not confirmed the change. Repeat the request to ask again.
     pub unconfirmed: Vec<NodeId>,

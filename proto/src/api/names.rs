@@ -10,10 +10,6 @@ pub const HUB_PROVIDER: &str = "huggingface";
 /// The placeholder organization for a repository whose name has none, as in `hf://-/gpt2`.
 pub const NO_ORGANIZATION: &str = "-";
 
-/// The advice in errors for a cluster that cannot yet accept the hub's SHA-256 and Xet formats.
-pub const NEW_FORMATS_ADVICE: &str = "Programs of 0.7.0 cannot verify that. Upgrade every master and node, and remove \
-                                      --max-cluster-version from the masters";
-
 /// `GET /api/v1/models/refs`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct RefList {
@@ -70,8 +66,7 @@ pub struct ListSource {
     /// If set, the node also downloads the files, and compares them with this stored version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compare_with: Option<SealedVersion>,
-    /// Whether the listing may have 64-digit commit ids and Xet hashes. True once no 0.7.0 program is left in the
-    /// cluster.
+    /// This release always sends true. Without it, a node of 0.8.0 refuses to list commit ids of 64 digits and Xet hashes.
     #[serde(default)]
     pub allows_new_formats: bool,
     /// The scope of the caller's token. Links and redirects must stay within it.

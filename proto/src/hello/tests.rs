@@ -149,10 +149,12 @@ async fn foreign_protocol_and_newer_version_are_refused_with_their_codes() {
 }
 
 #[tokio::test]
-async fn releases_before_0_7_0_are_refused_in_both_directions() {
+async fn releases_before_0_8_0_are_refused_in_both_directions() {
     let own = config("a", None);
     for (software, version, is_admitted) in [
-        ("mooncake_client 0.7.0", 2, true),
+        ("mooncake_client 0.10.0", 2, true),
+        ("mooncake_client 0.8.0", 2, true),
+        ("mooncake_master 0.7.0", 2, false),
         ("mooncake_client 0.6.0", 1, false),
     ] {
         let identity = Some(pb::Identity {
@@ -271,10 +273,6 @@ async fn a_byte_order_mark_in_the_secret_is_ignored() {
         let (c, s) = shake(config("a", Some(opener)), config("a", Some(acceptor))).await;
         assert!(c.is_ok() && s.is_ok(), "{c:?} {s:?}");
     }
-    let mut old_release = config("a", Some(SECRET));
-    old_release.secret.as_mut().unwrap().key = Some(marked.as_bytes().into());
-    let (c, s) = shake(config("a", Some(marked)), old_release).await;
-    assert!(c.is_ok() && s.is_ok(), "{c:?} {s:?}");
     let (c, _) = shake(
         config("a", Some(marked)),
         config("a", Some("another-long-secret")),

@@ -45,11 +45,6 @@ impl HubHash {
         self.of_empty_file().len()
     }
 
-    /// Whether this kind is unknown to 0.7.0 programs, which treat it as text that they cannot verify.
-    pub fn is_new(self) -> bool {
-        self != Self::GitSha1
-    }
-
     fn of_empty_file(self) -> &'static str {
         match self {
             Self::GitSha1 => "e69de29bb2d1d6434b8b29ae775ad8c2e48c5391",
@@ -131,9 +126,9 @@ impl Checksum {
             .filter(|(kind, hex)| hex.len() == kind.digits() && hex.bytes().all(|b| b.is_ascii_hexdigit()))
     }
 
-    /// Whether this is a digest that programs of 0.7.0 do not verify.
+    /// Whether this is a digest that releases before 0.8.0 did not verify, so that files which they stored may not match it.
     pub fn is_new_kind(&self) -> bool {
-        self.hub_hash().is_some_and(|(kind, _)| kind.is_new())
+        self.hub_hash().is_some_and(|(kind, _)| kind != HubHash::GitSha1)
     }
 
     fn labeled_hub_hash(&self) -> Option<(HubHash, &str)> {

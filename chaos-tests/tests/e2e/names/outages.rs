@@ -84,24 +84,3 @@ async fn hub_request_waits_for_an_unfinished_pin_only_if_the_pin_includes_the_re
         result = probes => result,
     }
 }
-
-#[tokio::test]
-async fn no_op_pin_update_stores_the_file_listing_for_use_while_the_hub_is_down() -> Result<()> {
-    let mut hubs = Hubs::start_with(1, &["--max-cluster-version=22"], &[""]).await?;
-    let commit = hubs.push("main", MODEL);
-    hubs.fleet.ok("pin create chat hf://Org/m --all --watch").await?;
-    let master = &mut hubs.fleet.cluster.masters[0];
-    master.kill();
-    master
-        .args_mut()
-        .retain(|arg| !arg.starts_with("--max-cluster-version"));
-    hubs.fleet.start_masters().await?;
-    hubs.fleet
-        .prints("pin update chat hf://Org/m", "unchanged")
-        .await?;
-    hubs.upstream.lock().is_down = true;
-    hubs.fleet
-        .ok(&format!("distribute hf://Org/m@{commit} --all --watch"))
-        .await
-        .map(drop)
-}

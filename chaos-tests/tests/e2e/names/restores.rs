@@ -194,20 +194,3 @@ async fn applying_an_exported_pin_file_confirms_a_restored_pin_and_reports_it_as
     assert!(hubs.fleet.ok(&apply).await?.contains("updated"));
     hubs.expect_links(&old).await
 }
-
-#[tokio::test]
-async fn restore_at_cluster_version_22_warns_that_pins_take_effect_without_confirmation() -> Result<()> {
-    let mut fleet = Fleet::launch(1, "--max-cluster-version=22", &[""]).await?;
-    let version = fleet.version("m@1")?;
-    fleet
-        .ok(&format!("pin create chat {version} --all --watch"))
-        .await?;
-    let backup = fleet.cluster.dir().join("backup");
-    fleet
-        .ok(&format!("cluster snapshot save {}", backup.display()))
-        .await?;
-    fleet.cluster.masters[0].kill();
-    assert!(fleet.restore(&backup).await?.contains("cannot guard"));
-    fleet.start_masters().await?;
-    fleet.until("pins/chat", "/summary", "ready").await
-}

@@ -27,8 +27,8 @@ const BLOCK_BYTES: u64 = 256 << 10;
 const WEIGHTS: &str = "weights.bin";
 /// The name of the pin, which is also the id of its model.
 const PIN: &str = "chat";
-/// The flag that holds the cluster version low enough for a return to 0.6.0.
-const OLD_HOLD: &str = "--max-cluster-version=21";
+/// The flag that holds the cluster version low enough for a return to the release before the last.
+const OLD_HOLD: &str = "--max-cluster-version=22";
 
 /// Upgrades a cluster after a full stop.
 ///
@@ -353,40 +353,11 @@ impl Bed {
         Ok(())
     }
 
-    /// Checks that a checksum type that the old release cannot verify is refused, with advice to upgrade, until the
-    /// whole cluster is upgraded.
-    async fn check_new_checksum(&mut self, id: &str, is_upgraded: bool) -> Result<()> {
-        let mut request = self.request(id, "staged", "/forbidden", 0)?;
-        for part in ["model", "manifest"] {
-            request[part]["model_id"] = id.into();
-        }
-        request["manifest"]["files"][0]["checksum"] = format!("xet-file-hash:{}", "1".repeat(64)).into();
-        request["dry_run"] = true.into();
-        let (status, response) = self.cluster.post_job(&request).await?;
-        let is_refused = response.to_string().contains("Upgrade every master and node");
-        ensure!(
-            (status == 200, is_refused) == (is_upgraded, !is_upgraded),
-            "{status}: {response}"
-        );
-        Ok(())
-    }
-
-    /// Checks that revoking a certificate succeeds only once every process is upgraded, and that until then the error
-    /// names the old nodes.
-    async fn check_revocation(&self, version: u32, new_clients: usize) -> Result<()> {
-        let revoke = ["certs", "revoke", "--force", &"7".repeat(64)];
-        let (code, _, error) = self.cluster.ctl(&[0, 1, 2], &revoke).await?;
-        let (upgraded, old) = self.cluster.nodes.split_at(new_clients);
-        let is_right = match version == SUPPORTED_CLUSTER_VERSION {
-            true => {
-                code == i32::from(!old.is_empty())
-                    && old.iter().all(|node| error.contains(node))
-                    && !upgraded.iter().any(|node| error.contains(node))
-            }
-            false => code == 2 && error.to_lowercase().contains("upgrade"),
-        };
-        ensure!(is_right, "certs revoke exited with code {code}: {error}");
-        Ok(())
+    /// Checks that every master and node enforces the revocation of a key, whichever release it runs.
+    fn revoke_key(&self, binaries: &Path, digit: usize) -> Result<()> {
+        let key = digit.to_string().repeat(64);
+        self.ctl(binaries, &["certs", "revoke", "--force", &key])
+            .map(drop)
     }
 
     /// A request for each route that creates a job in the old release. The files are not in the order of their paths.
@@ -555,7 +526,7 @@ async fn yield_to_old_hold(old: &Path) -> Result<()> {
     let mut bed = Bed::prepare(old, ClusterOptions::calm()).await?;
     bed.cluster.masters[2].args_mut().push(OLD_HOLD.into());
     bed.cluster.start_all().await?;
-    bed.wait_cluster_version(21).await?;
+    bed.wait_cluster_version(22).await?;
     let master = &mut bed.cluster.masters[0];
     master.terminate(DEADLINE).await?;
     master.set_program(binary_path(MASTER)?);
@@ -565,11 +536,11 @@ async fn yield_to_old_hold(old: &Path) -> Result<()> {
         let _ = bed.ctl(old, &["cluster", "transfer", "1"]);
         Ok(bed.cluster.masters[0]
             .log()
-            .contains("master 3 holds the cluster at version 21"))
+            .contains("master 3 holds the cluster at version 22"))
     })
     .await?;
     bed.distribute("held", "held", 0).await?;
-    ensure!(bed.cluster_version().await? == 21);
+    ensure!(bed.cluster_version().await? == 22);
     bed.cluster.endpoints.swap(0, 1);
     let readiness = bed
         .cluster
@@ -591,7 +562,7 @@ async fn yield_to_old_hold(old: &Path) -> Result<()> {
 async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
     let new = binary_path("")?;
     bed.distribute("staged", "staged", 0).await?;
-    let (mut blocks, mut new_masters, mut new_clients, mut pinned) = (1, 0, 0, 1);
+    let (mut blocks, mut new_masters, mut pinned) = (1, 0, 1);
     bed.create_tokens(old).await?;
     bed.ctl(old, &["token", "revoke", "revoked"])?;
     bed.pin(old, pinned, 3).await?;
@@ -618,8 +589,6 @@ async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
             new_masters += 1;
             // Test a new leader with old followers first, and then an old leader with new followers.
             bed.transfer(if index == 0 { 1 } else { 3 }).await?;
-        } else {
-            new_clients += 1;
         }
         let version = if new_masters == 3 {
             SUPPORTED_CLUSTER_VERSION
@@ -649,11 +618,7 @@ async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
         for seed in [0, 2] {
             bed.refuse(&format!("team-{name}-{seed}"), seed).await?;
         }
-        if version == SUPPORTED_CLUSTER_VERSION {
-            bed.check_new_checksum(&format!("new-{name}"), program == order[1] && index == 2)
-                .await?;
-        }
-        bed.check_revocation(version, new_clients).await?;
+        bed.revoke_key(&new, blocks)?;
         println!("upgraded {name}");
     }
 
@@ -840,6 +805,7 @@ async fn write_fixture(old: &Path, archive: &str) -> Result<()> {
         bed.ctl(old, &args)?;
     }
     bed.make_good(old, "trained").await?;
+    bed.revoke_key(old, 7)?;
     bed.start_partial(2).await?;
     let dir = bed.cluster.dir().display().to_string();
     bed.ctl(

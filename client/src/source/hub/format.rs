@@ -5,7 +5,6 @@
 
 use crate::{source::file::SourceFile, task::TaskFailure};
 use mooncake_proto::{
-    api::NEW_FORMATS_ADVICE,
     catalog::{SHA256_ID_DIGITS, is_commit},
     failure::Code,
     manifest::HubHash,
@@ -41,42 +40,33 @@ struct Lfs {
     oid: String,
 }
 
-/// Why a repository cannot be read. Each variant holds the name of the format.
+/// A repository format that this release cannot verify, as the error names it.
 #[derive(Debug, PartialEq)]
-pub(super) enum Unreadable {
-    Unknown(String),
-    /// Some of the cluster's programs are too old for this format.
-    NeedsUpgrade(&'static str),
-}
+pub(super) struct UnknownFormat(String);
 
-impl Unreadable {
+impl UnknownFormat {
     pub(super) fn failure(self, source: &SourceFile) -> TaskFailure {
-        let message = match self {
-            Self::Unknown(format) => format!(
-                "{source} has a repository format that this release cannot verify: {}. Upgrade Mooncake, or download the \
-                 files and distribute their directory",
-                cut(&format)
-            ),
-            Self::NeedsUpgrade(format) => format!("{source} has {format}. {NEW_FORMATS_ADVICE}"),
-        };
+        let message = format!(
+            "{source} has a repository format that this release cannot verify: {}. Upgrade Mooncake, or download the \
+             files and distribute their directory",
+            cut(&self.0)
+        );
         TaskFailure::fatal(Code::SourceInvalid, message)
     }
 }
 
 impl Format {
-    /// Fails unless the cluster can read the repository that has this commit.
-    pub(super) fn check(&self, commit: &str, allows_new_formats: bool) -> Result<(), Unreadable> {
+    /// Fails unless this release can read the repository that has this commit.
+    pub(super) fn check(&self, commit: &str) -> Result<(), UnknownFormat> {
         let (algorithm, storage) = (&self.hash_algorithm, &self.storage_version);
         if !algorithm.is_null() && !matches!(algorithm.as_str(), Some("sha1" | "sha256")) {
-            Err(Unreadable::Unknown(format!("hashAlgorithm {algorithm}")))
+            Err(UnknownFormat(format!("hashAlgorithm {algorithm}")))
         } else if !storage.is_null() && !matches!(storage.as_u64(), Some(0..=2)) {
-            Err(Unreadable::Unknown(format!("storageVersion {storage}")))
+            Err(UnknownFormat(format!("storageVersion {storage}")))
         } else if !is_commit(commit) {
-            Err(Unreadable::Unknown(format!(
+            Err(UnknownFormat(format!(
                 "the commit id {commit:?} is not 40 or 64 hex digits"
             )))
-        } else if commit.len() == SHA256_ID_DIGITS && !allows_new_formats {
-            Err(Unreadable::NeedsUpgrade("git's SHA-256 object format"))
         } else {
             Ok(())
         }
@@ -85,7 +75,7 @@ impl Format {
 
 impl TreeEntry {
     /// The file's checksum, as a manifest has it. A gated repository may send asterisks in place of the digits.
-    pub(super) fn checksum(&self, allows_new_formats: bool) -> Result<String, Unreadable> {
+    pub(super) fn checksum(&self) -> Result<String, UnknownFormat> {
         // A node's hub endpoint sends an empty Xet hash, so that clients do not cache a listing that may grow.
         let xet_hash = self.xet_hash.as_ref().filter(|hash| !hash.is_empty());
         let (kind, hex) = match (&self.lfs, xet_hash) {
@@ -95,15 +85,11 @@ impl TreeEntry {
             (None, None) => (HubHash::GitSha1, &self.oid),
         };
         if hex.len() != kind.digits() && !hex.ends_with('*') {
-            Err(Unreadable::Unknown(format!(
+            Err(UnknownFormat(format!(
                 "an id of {} digits for {:?}",
                 hex.len(),
                 self.path
             )))
-        } else if kind.is_new() && !allows_new_formats {
-            Err(Unreadable::NeedsUpgrade(
-                "files with only a Xet hash or a SHA-256 blob id",
-            ))
         } else {
             Ok(format!("{}{hex}", kind.prefix()))
         }
@@ -119,29 +105,25 @@ mod tests {
     #[test]
     fn xet_hash_is_used_as_the_checksum_only_if_the_file_has_no_lfs_sha256() {
         let (short, long) = ("a".repeat(40), "b".repeat(64));
-        for (mut fields, expected, is_new) in [
-            (json!({"oid": short}), format!("git-blob-sha1:{short}"), false),
+        for (mut fields, expected) in [
+            (json!({"oid": short}), format!("git-blob-sha1:{short}")),
             (
                 json!({"oid": short, "xetHash": ""}),
                 format!("git-blob-sha1:{short}"),
-                false,
             ),
-            (json!({"oid": long}), format!("git-blob-sha256:{long}"), true),
+            (json!({"oid": long}), format!("git-blob-sha256:{long}")),
             (
                 json!({"oid": short, "xetHash": long}),
                 format!("xet-file-hash:{long}"),
-                true,
             ),
             (
                 json!({"oid": short, "xetHash": "*", "lfs": {"oid": long}}),
                 format!("sha256:{long}"),
-                false,
             ),
         ] {
             (fields["type"], fields["path"]) = ("file".into(), "w".into());
             let entry: TreeEntry = serde_json::from_value(fields).unwrap();
-            assert_eq!(entry.checksum(true), Ok(expected));
-            assert_eq!(entry.checksum(false).is_err(), is_new);
+            assert_eq!(entry.checksum(), Ok(expected));
         }
     }
 
@@ -150,7 +132,7 @@ mod tests {
         let check = |fields, digits| {
             serde_json::from_value::<Format>(fields)
                 .unwrap()
-                .check(&"a".repeat(digits), true)
+                .check(&"a".repeat(digits))
         };
         assert_eq!(
             check(json!({"hashAlgorithm": "sha256", "storageVersion": 2}), 64),
@@ -162,7 +144,7 @@ mod tests {
             (json!({"storageVersion": 3}), 40, "storageVersion 3"),
             (json!({}), 128, "commit id"),
         ] {
-            assert_matches!(check(fields, digits), Err(Unreadable::Unknown(format)) if format.contains(name));
+            assert_matches!(check(fields, digits), Err(UnknownFormat(format)) if format.contains(name));
         }
     }
 }

@@ -65,7 +65,6 @@ spec:
       env:
         - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
         {{- with $master.maxClusterVersion }}
-        # Older masters ignore this variable, whereas they would refuse the key in their file.
         - {name: MOONCAKE_MASTER_MAX_CLUSTER_VERSION, value: {{ int64 . | quote }}}
         {{- end }}
         # For `kubectl exec POD -- mooncakectl`.
@@ -116,8 +115,8 @@ spec:
 {{- range $key, $_ := .metadata.annotations }}
 {{- if regexMatch "^pod-[0-9a-f]{32}$" $key }}{{ $podKeys = append $podKeys $key }}{{ end }}
 {{- end }}
-{{- if and .status.replicas (semverCompare "<0.7.0-0" (get .metadata.labels "app.kubernetes.io/version" | default "0.1.0")) }}
-{{- fail (printf "these masters are older than 0.7.0, and cannot form a quorum with this release. Upgrade to 0.7.0 first, or stop them with `kubectl -n %s scale statefulset %s --replicas=0` and upgrade when their pods are gone" .metadata.namespace .metadata.name) }}
+{{- if and .status.replicas (semverCompare "<0.8.0-0" (get .metadata.labels "app.kubernetes.io/version" | default "0.1.0")) }}
+{{- fail (printf "these masters are older than 0.8.0, and cannot form a quorum with this release. Upgrade to 0.8.0 first, or stop them with `kubectl -n %s scale statefulset %s --replicas=0` and upgrade when their pods are gone" .metadata.namespace .metadata.name) }}
 {{- end }}
 {{- /* A failed upgrade can leave a second key behind, and then either may be the current one. */}}
 {{- $keepsPods := deepEqual $podKeys (list $podKey) }}

@@ -103,7 +103,7 @@ impl Forwarder {
 
         let is_long_poll =
             kind == Kind::Read && Params::parse(uri.query()).is_ok_and(|params| params.is_long_poll());
-        let client = match is_long_poll && ctx.consensus.state().has_http2() {
+        let client = match is_long_poll {
             true => &self.long_polls,
             false => &self.client,
         };

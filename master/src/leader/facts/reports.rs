@@ -2,14 +2,11 @@
 
 use super::{Facts, Violation, convert};
 use crate::{
-    leader::OUTDATED_NODE_ADVICE,
     metrics::{self, Metrics},
     scheduler::{Carried, Damage, HeldState, Reported, ReportedWait, Session, StagedReport, Task},
 };
 use mooncake_proto::{
     MAX_SOURCE_PAUSE,
-    api::HUB_PROVIDER,
-    failure::Code,
     ids::{ModelRef, NodeId},
     labels::Location,
     manifest::{MAX_URL_BYTES, Seal},
@@ -98,10 +95,7 @@ impl Facts {
         let Some(session) = self.session_mut(node, number) else {
             return Ok(());
         };
-        let mut report = Report::parse(report, state, now_ms).map_err(Violation)?;
-        if session.summary.capabilities.lacks_new_formats {
-            report.refuse_new_formats(state);
-        }
+        let report = Report::parse(report, state, now_ms).map_err(Violation)?;
         for bad in report.wire.bad_sources.iter().take(MAX_BAD_SOURCES) {
             metrics.bad_sources.inc();
             tracing::warn!(%node, model = %report.model, source = bad.source, reason = bad.reason, "a node reports a bad source");
@@ -268,31 +262,6 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// For a node of 0.7.0: fails a download whose checksums it has skipped, and explains a mismatch that it may have caused.
-    fn refuse_new_formats(&mut self, state: &State) {
-        let unsealed = self.version.filter(|version| version.seal.is_none());
-        let has_new_checksums = || {
-            unsealed
-                .and_then(|it| state.manifest(&it.manifest))
-                .is_some_and(|it| it.has_new_checksums())
-        };
-        match &mut self.end {
-            Some(End::Acquired(_)) if has_new_checksums() => {
-                self.end = Some(End::Failed(pb::Failure {
-                    code: Code::SourceConfig.name().into(),
-                    message: format!("the download was not verified{OUTDATED_NODE_ADVICE}"),
-                    ..pb::Failure::default()
-                }));
-            }
-            Some(End::Failed(failure))
-                if self.model.provider == HUB_PROVIDER && failure.code == Code::ChecksumMismatch.name() =>
-            {
-                failure.message += OUTDATED_NODE_ADVICE;
-            }
-            _ => {}
-        }
-    }
-
     /// The task result that the log must record, if any.
     fn decide(&self, node: &NodeId) -> Option<End> {
         if let Some(End::Acquired(seal)) = self.end {
@@ -329,7 +298,7 @@ impl<'a> Report<'a> {
 
     /// The traffic that the log entry records, from which the cost of jobs is computed.
     fn traffic(&self, state: &State, node: &NodeId) -> Option<Traffic> {
-        let traffic = self.wire.traffic.filter(|_| state.has_guards())?;
+        let traffic = self.wire.traffic?;
         let has_zone = !Location::of(&state.node(node)?.about.labels).zone.is_empty();
         Some(Traffic {
             source_bytes: traffic.source_bytes,

@@ -43,16 +43,12 @@ pub(super) fn create_pin(state: &mut State) -> u64 {
 }
 
 #[test]
-fn restore_marks_pins_as_unconfirmed_only_from_cluster_version_23() {
+fn restore_marks_pins_as_unconfirmed() {
     let mut state = state();
     commit(&mut state, Mutation::SetClusterVersion { version: 22 }.at(1_000));
     create_pin(&mut state);
-    let held = state.encode_snapshot();
-    assert!(!state.distrust_pins());
-    assert_eq!(state.encode_snapshot(), held);
-
     commit(&mut state, Mutation::SetClusterVersion { version: 23 }.at(1_000));
-    assert!(state.distrust_pins());
+    state.distrust_pins();
     let name = format!("{NUMBERED}/snapshot_with_unconfirmed_pin.hex");
     check_file(&name, &state.encode_snapshot());
     let mut state = State::decode_snapshot(&read_file(&name)).unwrap();

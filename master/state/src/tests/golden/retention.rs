@@ -136,7 +136,7 @@ fn state_time(version: &crate::ModelVersion) -> u64 {
     version.placements[&node()].not_before_ms
 }
 
-/// Masters of 0.7.0 apply the same entry, and know no such field.
+/// A log of cluster version 22 must give the state that its masters computed, which has no such field.
 #[test]
 fn upgrade_to_cluster_version_22_records_no_request_time() {
     let mut state = state();
