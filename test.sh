@@ -141,6 +141,18 @@ nextest() {
         ${threads:+"--test-threads=$threads"} ${TESTS:+"--filterset=test(/$TESTS/)"} "${@:3}"
 }
 
+# The tests of `cargo test`. Cargo runs one test program at a time, which leaves the cores idle while its last tests wait,
+# so the unit tests run beside the others.
+core() {
+    local unit=(--lib) others=('--test=*' --example=simulate_broadcast) status=0
+    cargo test --no-run "${unit[@]}" "${others[@]}" || return
+    cargo test --no-fail-fast "${unit[@]}" >"$logs/unit.out" 2>&1 &
+    cargo test --no-fail-fast "${others[@]}" || status=$?
+    wait $! || status=$?
+    cat "$logs/unit.out"
+    return $status
+}
+
 # nextest cannot run the examples in the documentation.
 testbed() { nextest testbed "$cores" && cargo test --quiet --workspace --doc; }
 
@@ -169,7 +181,7 @@ cores=$(nproc)
 cores=$((cores < 4 ? cores : 4))
 
 step fmt cargo fmt --check
-RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((2 * cores))} step core cargo test --no-fail-fast
+RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((2 * cores))} step core core
 step clippy cargo clippy --quiet --workspace --all-targets "${mooncake_fault_features[@]}" -- -D warnings
 step testbed testbed
 # The run reports a failed build.

@@ -5,6 +5,7 @@
 //!
 //! SIGKILL leaves the page cache intact, and so cannot reveal missing syncs. For those, the `power` module shuts down
 //! the store's filesystem, which needs root.
+#![cfg(feature = "failpoints")]
 
 mod lifecycle;
 mod power;
