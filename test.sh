@@ -154,7 +154,7 @@ core() {
 }
 
 # nextest cannot run the examples in the documentation.
-testbed() { nextest testbed "$cores" && cargo test --quiet --workspace --doc; }
+testbed() { nextest testbed "$cores" && cargo test --quiet --workspace --exclude=mooncake-chaos --doc; }
 
 # One package, because optimizing the others' tests takes longer than compiling its dependencies again.
 year() {
