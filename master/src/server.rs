@@ -97,7 +97,7 @@ pub async fn serve(
     mut resources: Resources,
     mut signals: BoxStream<'static, Stop>,
 ) -> Result<(), RunError> {
-    resources.versions.hold = config.max_cluster_version;
+    resources.versions = resources.versions.with_hold(config.max_cluster_version);
     tokio::select! {
         // A signal must not wait for a long recovery.
         biased;

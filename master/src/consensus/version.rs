@@ -9,6 +9,13 @@ use tonic::Response;
 const HOLD_KEY: &str = "mooncake-max-cluster-version";
 
 impl Versions {
+    /// Applies `--max-cluster-version`. This release serves nothing below [`MIN_CLUSTER_VERSION`], so a lower value holds
+    /// the cluster there. Otherwise a leader would take this master for one that can serve the lower version.
+    pub(crate) fn with_hold(self, flag: Option<u32>) -> Self {
+        let hold = flag.map(|version| version.max(MIN_CLUSTER_VERSION));
+        Self { hold, ..self }
+    }
+
     /// Checks that this program can run under the cluster version. The error gives the remedy.
     pub(crate) fn check(self, cluster_version: u32) -> Result<(), String> {
         match cluster_version <= self.supported {
@@ -37,16 +44,10 @@ pub(crate) fn hold_of<T>(response: &Response<T>) -> Option<u32> {
     response.metadata().get(HOLD_KEY)?.to_str().ok()?.parse().ok()
 }
 
-/// The highest cluster version that a master allows, given the newest that it supports and its `--max-cluster-version`
-/// (`hold`). Only the last release, which supports nothing later than [`MIN_CLUSTER_VERSION`], can keep a cluster below
-/// that version.
+/// The highest cluster version that a master allows, given the newest that it supports and its hold. Only a master of the
+/// last release reports a hold below [`MIN_CLUSTER_VERSION`].
 pub(crate) fn limit(supported: u32, hold: Option<u32>) -> u32 {
-    let floor = if supported > MIN_CLUSTER_VERSION {
-        MIN_CLUSTER_VERSION
-    } else {
-        0
-    };
-    hold.map_or(supported, |hold| hold.clamp(floor, supported))
+    hold.map_or(supported, |hold| hold.min(supported))
 }
 
 /// What a leader does about the cluster version.
@@ -100,9 +101,10 @@ mod tests {
         let others = [(2, Some(24)), (3, Some(limit(23, Some(18))))];
         assert_eq!(next_step(18, 24, &others), Step::YieldTo(3));
         assert_eq!(next_step(23, 24, &others), Step::Stay);
-        assert_eq!(
-            next_step(18, 24, &[(2, Some(limit(24, Some(18))))]),
-            Step::Raise(23)
-        );
+        for supported in [23, 24] {
+            let hold = Versions::default().with_hold(Some(18)).hold;
+            let others = [(2, Some(limit(supported, hold)))];
+            assert_eq!(next_step(18, 24, &others), Step::Raise(23));
+        }
     }
 }
