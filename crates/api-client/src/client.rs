@@ -293,19 +293,14 @@ impl Endpoint {
     async fn hedge(&self, call: Call<'_>, due: Duration) -> Attempt {
         let mut next = tokio::time::Instant::now() + due + HEDGE_INTERVAL;
         let query = Vec::from_iter(call.query.iter().filter(|(name, _)| *name != "wait").cloned());
+        let duplicate = Call {
+            query: &query,
+            ..call
+        };
         loop {
             tokio::time::sleep_until(next).await;
             next = tokio::time::Instant::now() + HEDGE_INTERVAL;
-            match self
-                .send(
-                    Call {
-                        query: &query,
-                        ..call
-                    },
-                    HEDGE_INTERVAL,
-                )
-                .await
-            {
+            match self.send(duplicate, HEDGE_INTERVAL).await {
                 Attempt::Retry(..) => {}
                 settled => return settled,
             }

@@ -108,7 +108,11 @@ async fn drain_together(ctx: &MasterContext, nodes: Vec<NodeId>) -> Result<Vec<D
 )]
 async fn undrain(State(ctx): Context, Segment(node): Segment) -> Result<Response, ApiError> {
     let node = node_id(&ctx, &node)?;
-    set_draining(&ctx, &node, false).await?;
+    let mutation = Mutation::SetDraining {
+        node: node.clone(),
+        draining: false,
+    };
+    commit(&ctx, mutation).await?;
     ctx.sessions.forget_departure(&node);
     Ok(json_at(
         ctx.consensus.state().applied_index,
@@ -188,11 +192,6 @@ pub(super) async fn check_last_copies(ctx: &MasterContext, node: &NodeId) -> Res
         return Err(ApiError::new(ProblemCode::NodeInUse, detail).with_errors(faults.into_vec()));
     }
     Ok(())
-}
-
-async fn set_draining(ctx: &MasterContext, node: &NodeId, draining: bool) -> Result<(), ApiError> {
-    let node = node.clone();
-    commit(ctx, Mutation::SetDraining { node, draining }).await
 }
 
 async fn check(ctx: &MasterContext, node: &NodeId) -> Result<Departure, ApiError> {
