@@ -34,8 +34,8 @@ pub(crate) use run::{MAX_BEGINS, MAX_PUBLISHES, store_failure};
 pub(crate) use transfer::{AcquireJob, Boxed, FetchJob, Transfer};
 
 use crate::{catalog::Publisher, rate::Rate, store::Store};
+use futures_util::FutureExt;
 use mooncake_proto::ids::ModelRef;
-use mooncake_runtime::task::boxed;
 use parking_lot::Mutex;
 use requests::{MAX_CHECKS, MAX_SUMMARIES};
 use run::{MAX_FENCE_SYNCS, MAX_REMOVALS, Shared};
@@ -153,7 +153,7 @@ impl Executor {
             inbox.clone(),
             stop.clone(),
         );
-        self.tasks.spawn_on(boxed(worker.run()), &self.runtime);
+        self.tasks.spawn_on(worker.run().boxed(), &self.runtime);
         let model = assignment.model.clone();
         inbox.push(assignment);
         workers.by_model.insert(

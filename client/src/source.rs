@@ -96,7 +96,6 @@ use mooncake_proto::{
     listed::{self, Listed},
     manifest::{Checksum, SIGNATURE_FILE, Seal, Sources},
 };
-use mooncake_runtime::task::boxed;
 use sink::Sink;
 use std::{collections::HashSet, panic::AssertUnwindSafe, sync::Arc};
 use tokio::task::JoinSet;
@@ -221,9 +220,9 @@ async fn run(
             let batch = local::batch::take(context, copy, &mut files);
             if batch.is_empty() {
                 let Some(file) = files.next() else { break };
-                running.spawn(boxed(one_file(context.clone(), copy.clone(), Arc::new(file))));
+                running.spawn(one_file(context.clone(), copy.clone(), Arc::new(file)).boxed());
             } else {
-                running.spawn(boxed(local::batch::copy(context.clone(), batch)));
+                running.spawn(local::batch::copy(context.clone(), batch).boxed());
             }
         }
         let ended = tokio::select! {

@@ -3,7 +3,6 @@
 use crate::{consensus::Change, context::MasterContext, resources::Resources, threads::Threads};
 use futures_util::{FutureExt as _, TryFutureExt as _};
 use mooncake_proto::hello::HelloStream;
-use mooncake_runtime::task::boxed;
 use std::{io, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 use tokio::sync::watch;
 use tokio_stream::Stream;
@@ -122,54 +121,63 @@ impl Serving {
         let tasks = TaskTracker::new();
         let (failing, failed) = watch::channel(None);
         let port = crate::http::serve(ctx.clone(), listener, http.clone());
-        tasks.spawn(boxed(vital(
-            "the HTTP port",
-            port.map(Ok),
-            http.clone(),
-            failing.clone(),
-        )));
+        tasks.spawn(vital("the HTTP port", port.map(Ok), http.clone(), failing.clone()).boxed());
         let served = crate::session::serve(ctx.clone(), sessions, rest.clone());
         tasks.spawn_on(
-            boxed(vital(
+            vital(
                 "the node sessions' port",
                 served.map_err(|error| error.to_string()),
                 rest.clone(),
                 failing.clone(),
-            )),
+            )
+            .boxed(),
             threads.handle(),
         );
-        tasks.spawn(boxed(vital(
-            "the task that watches state changes",
-            ctx.clone().watch_changes(rest.clone()).map(Ok),
-            rest.clone(),
-            failing.clone(),
-        )));
-        tasks.spawn(boxed(vital(
-            "the task that watches the leadership",
-            ctx.clone().watch_leader(rest.clone()).map(Ok),
-            rest.clone(),
-            failing.clone(),
-        )));
+        tasks.spawn(
+            vital(
+                "the task that watches state changes",
+                ctx.clone().watch_changes(rest.clone()).map(Ok),
+                rest.clone(),
+                failing.clone(),
+            )
+            .boxed(),
+        );
+        tasks.spawn(
+            vital(
+                "the task that watches the leadership",
+                ctx.clone().watch_leader(rest.clone()).map(Ok),
+                rest.clone(),
+                failing.clone(),
+            )
+            .boxed(),
+        );
         let enforcement = rest
             .clone()
             .run_until_cancelled_owned(crate::keys::enforce(ctx.clone()));
-        tasks.spawn(boxed(vital(
-            "the enforcement of revocations",
-            enforcement.map(|_| Ok(())),
-            rest.clone(),
-            failing.clone(),
-        )));
-        tasks.spawn(boxed(
+        tasks.spawn(
+            vital(
+                "the enforcement of revocations",
+                enforcement.map(|_| Ok(())),
+                rest.clone(),
+                failing.clone(),
+            )
+            .boxed(),
+        );
+        tasks.spawn(
             rest.clone()
-                .run_until_cancelled_owned(crate::http::probe_masters(ctx.clone())),
-        ));
+                .run_until_cancelled_owned(crate::http::probe_masters(ctx.clone()))
+                .boxed(),
+        );
         let reconciler = crate::reconciler::run(ctx.clone(), rest.clone());
-        tasks.spawn(boxed(vital(
-            "the reconciler",
-            reconciler.map(Ok),
-            rest.clone(),
-            failing.clone(),
-        )));
+        tasks.spawn(
+            vital(
+                "the reconciler",
+                reconciler.map(Ok),
+                rest.clone(),
+                failing.clone(),
+            )
+            .boxed(),
+        );
         tasks.close();
         let (ticker, ticking) = (Threads::start("stalls", 1, resources)?, ctx.clone());
         let ticks = async move { ticking.stalls.tick().await };

@@ -2,8 +2,9 @@
 //! keys were configured.
 
 use crate::{signatures::Verifier, store::LocalCopy};
+use futures_util::FutureExt;
 use mooncake_proto::pb::session as pb;
-use mooncake_runtime::{backoff, task::boxed};
+use mooncake_runtime::backoff;
 use parking_lot::Mutex;
 use std::{
     collections::HashMap,
@@ -82,23 +83,26 @@ impl SignedLinks {
         let refused = was_refused.clone();
         let (verifier, passed, result) = (self.verifier.clone(), self.passed.clone(), has_passed.clone());
         let (pin, origin, weak) = (link.name.clone(), link.origin.clone(), Arc::downgrade(copy));
-        let task = self.runtime.spawn(boxed(async move {
-            let mut failures = 0;
-            while let Some(copy) = weak.upgrade() {
-                let Err(failure) = verifier.accepts(&copy, &origin).await else {
-                    refused.store(false, Ordering::Relaxed);
-                    result.store(true, Ordering::Relaxed);
-                    return passed.notify_one();
-                };
-                tracing::warn!(pin, model = %copy.model(), %failure, "not linking the pin's version");
-                // Report a permanent refusal. The leader then starts a job, whose failure informs the pin's owner.
-                copy.change_refused_pins(|pins| !failure.retryable && pins.insert(pin.clone()));
-                refused.store(!failure.retryable, Ordering::Relaxed);
-                drop(copy);
-                failures += 1;
-                sleep(backoff::delay(failures, FIRST_RECHECK, MAX_RECHECK)).await;
+        let task = self.runtime.spawn(
+            async move {
+                let mut failures = 0;
+                while let Some(copy) = weak.upgrade() {
+                    let Err(failure) = verifier.accepts(&copy, &origin).await else {
+                        refused.store(false, Ordering::Relaxed);
+                        result.store(true, Ordering::Relaxed);
+                        return passed.notify_one();
+                    };
+                    tracing::warn!(pin, model = %copy.model(), %failure, "not linking the pin's version");
+                    // Report a permanent refusal. The leader then starts a job, whose failure informs the pin's owner.
+                    copy.change_refused_pins(|pins| !failure.retryable && pins.insert(pin.clone()));
+                    refused.store(!failure.retryable, Ordering::Relaxed);
+                    drop(copy);
+                    failures += 1;
+                    sleep(backoff::delay(failures, FIRST_RECHECK, MAX_RECHECK)).await;
+                }
             }
-        }));
+            .boxed(),
+        );
         Check {
             link: link.clone(),
             copy: Arc::downgrade(copy),

@@ -8,7 +8,6 @@ use axum::http::{Method, Request, StatusCode, Version, header};
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::FutureExt;
 use mooncake_proto::http::{Connection, secure};
-use mooncake_runtime::task::boxed;
 use mooncake_tls::{Stream, Tls};
 use parking_lot::Mutex;
 use std::{
@@ -134,7 +133,7 @@ impl Hub {
                     .await
                     .unwrap_or(None));
             }
-            connections.spawn(boxed(self.clone().connection(socket, tls.clone(), idle.clone())));
+            connections.spawn(self.clone().connection(socket, tls.clone(), idle.clone()).boxed());
         }
     }
 

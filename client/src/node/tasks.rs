@@ -1,7 +1,7 @@
 //! Supervises the tasks that must run for as long as the node does.
 
 use anyhow::anyhow;
-use mooncake_runtime::task::boxed;
+use futures_util::FutureExt;
 use std::collections::HashMap;
 use tokio::task::{Id, JoinSet};
 use tokio_util::sync::CancellationToken;
@@ -31,7 +31,7 @@ impl Tasks {
         task: impl Future<Output = anyhow::Result<()>> + Send + 'static,
     ) {
         let task = self.stop.clone().run_until_cancelled_owned(task);
-        let handle = self.running.spawn(boxed(async { task.await.unwrap_or(Ok(())) }));
+        let handle = self.running.spawn(async { task.await.unwrap_or(Ok(())) }.boxed());
         self.names.insert(handle.id(), name);
     }
 
@@ -41,10 +41,13 @@ impl Tasks {
         name: &'static str,
         task: impl Future<Output = ()> + Send + 'static,
     ) {
-        let handle = self.running.spawn(boxed(async {
-            task.await;
-            Ok(())
-        }));
+        let handle = self.running.spawn(
+            async {
+                task.await;
+                Ok(())
+            }
+            .boxed(),
+        );
         self.names.insert(handle.id(), name);
     }
 

@@ -11,7 +11,7 @@ use crate::{
     executor::{Assignment, Executor, OrderError},
     store::EpochError,
 };
-use futures_util::Stream;
+use futures_util::{FutureExt, Stream};
 use mooncake_proto::{
     MAX_SESSION_FRAME_BYTES,
     hello::{HelloConfig, HelloError},
@@ -21,7 +21,7 @@ use mooncake_proto::{
         node_session_client::NodeSessionClient,
     },
 };
-use mooncake_runtime::task::{boxed, spawn, spawn_blocking};
+use mooncake_runtime::task::{spawn, spawn_blocking};
 use std::{
     error::Error,
     io,
@@ -215,11 +215,11 @@ pub(super) async fn run(
     let (free_bytes, round_trips) = (fixed.free_bytes.clone(), fixed.round_trips.clone());
     let _heart = AbortOnDropHandle::new(spawn(heart(beats, interval, free_bytes, round_trips)));
     let (mut requests, responses) = Requests::new(fixed.executor.clone(), fixed.main.clone());
-    let mut pump = AbortOnDropHandle::new(fixed.main.spawn(boxed(pump(
-        fixed.facts.clone(),
-        responses,
-        data.clone(),
-    ))));
+    let mut pump = AbortOnDropHandle::new(
+        fixed
+            .main
+            .spawn(pump(fixed.facts.clone(), responses, data.clone()).boxed()),
+    );
     let engines = super::pump::list(
         fixed.leader.engines.shown.subscribe(),
         pb::node_frame::Body::Engines,
@@ -244,9 +244,9 @@ pub(super) async fn run(
     let downlink = &fixed.facts.store.resources().downlink;
     // Clear the transfer ranks, because those from the previous session may be out of date.
     downlink.set_levels(Vec::new());
-    let _lists = AbortOnDropHandle::new(fixed.main.spawn(boxed(async {
-        ((), (), (), (), ()) = tokio::join!(engines, passed_over, links, awaited, stored)
-    })));
+    let _lists = AbortOnDropHandle::new(fixed.main.spawn(
+        async { ((), (), (), (), ()) = tokio::join!(engines, passed_over, links, awaited, stored) }.boxed(),
+    ));
     let silence = (interval * SILENT_INTERVALS).max(LEAST_SILENCE);
     let mut deadline = Instant::now() + silence;
     let mut takeover = std::pin::pin!(masters.registered(address, &welcome));

@@ -7,7 +7,6 @@ use mooncake_proto::{
     MAX_NODE_REQUESTS, MAX_SESSION_FRAME_BYTES, failure::Code, pb::session as pb,
     pb::session::node_frame::Body,
 };
-use mooncake_runtime::task::boxed;
 use std::{collections::HashMap, panic::AssertUnwindSafe, time::Duration};
 use tokio::{
     runtime::Handle,
@@ -29,7 +28,7 @@ pub(super) struct Requests {
 impl Requests {
     pub(super) fn new(executor: Executor, runtime: Handle) -> (Self, mpsc::Receiver<Body>) {
         let (out, frames) = mpsc::channel(MAX_NODE_REQUESTS);
-        let _relay = AbortOnDropHandle::new(runtime.spawn(boxed(relay(executor.clone(), out.clone()))));
+        let _relay = AbortOnDropHandle::new(runtime.spawn(relay(executor.clone(), out.clone()).boxed()));
         (
             Self {
                 executor,
@@ -55,33 +54,36 @@ impl Requests {
             return;
         }
         let (executor, out) = (self.executor.clone(), self.out.clone());
-        let task = self.runtime.spawn(boxed(async move {
-            let is_check = matches!(body, Some(pb::request::Body::Check(_)));
-            let progress = watch::Sender::new(());
-            let result = tokio::select! {
-                result = AssertUnwindSafe(executor.handle(body, progress.clone())).catch_unwind() => {
-                    result.unwrap_or_else(|_| Err(crate::task::internal("a panic").into()))
-                }
-                () = report_progress(progress.subscribe(), id, &out), if is_check => return,
-            };
-            let mut rest = match result {
-                Ok(data) => Bytes::from(data),
-                Err(failure) => return drop(out.send(failed(&executor, id, &failure)).await),
-            };
-            loop {
-                let data = rest.split_to(rest.len().min(MAX_SESSION_FRAME_BYTES / 4));
-                let more = !rest.is_empty();
-                let response = pb::Response {
-                    id,
-                    failure: None,
-                    data,
-                    more,
+        let task = self.runtime.spawn(
+            async move {
+                let is_check = matches!(body, Some(pb::request::Body::Check(_)));
+                let progress = watch::Sender::new(());
+                let result = tokio::select! {
+                    result = AssertUnwindSafe(executor.handle(body, progress.clone())).catch_unwind() => {
+                        result.unwrap_or_else(|_| Err(crate::task::internal("a panic").into()))
+                    }
+                    () = report_progress(progress.subscribe(), id, &out), if is_check => return,
                 };
-                if out.send(Body::Response(response)).await.is_err() || !more {
-                    return;
+                let mut rest = match result {
+                    Ok(data) => Bytes::from(data),
+                    Err(failure) => return drop(out.send(failed(&executor, id, &failure)).await),
+                };
+                loop {
+                    let data = rest.split_to(rest.len().min(MAX_SESSION_FRAME_BYTES / 4));
+                    let more = !rest.is_empty();
+                    let response = pb::Response {
+                        id,
+                        failure: None,
+                        data,
+                        more,
+                    };
+                    if out.send(Body::Response(response)).await.is_err() || !more {
+                        return;
+                    }
                 }
             }
-        }));
+            .boxed(),
+        );
         self.running.insert(id, AbortOnDropHandle::new(task));
     }
 }

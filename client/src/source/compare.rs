@@ -11,13 +11,13 @@ use crate::{
     store::LocalCopy,
     task::{TaskFailure, blocking},
 };
+use futures_util::FutureExt;
 use mooncake_proto::{
     api::{ManifestSpec, SealedVersion},
     digest::Digest,
     failure::Code,
     manifest::{BlockMap, Manifest, Sources, ValidateOptions, root, validate_manifest},
 };
-use mooncake_runtime::task::boxed;
 use std::sync::Arc;
 use tokio::task::JoinSet;
 
@@ -91,9 +91,7 @@ async fn read_all(context: Arc<Context>, manifest: &Manifest, sources: &Sources)
             finished(running.join_next().await.expect("not empty"))?;
         }
         let context = context.clone();
-        running.spawn(boxed(async move {
-            backends::open(&file.location)?.fetch(&context, &file).await
-        }));
+        running.spawn(async move { backends::open(&file.location)?.fetch(&context, &file).await }.boxed());
     }
     while let Some(result) = running.join_next().await {
         finished(result)?;

@@ -14,12 +14,13 @@ use crate::{
     store::{LocalCopy, WriteError},
     task::{TaskFailure, TransferCounters},
 };
+use futures_util::FutureExt;
 use mooncake_proto::{
     digest::Digest,
     failure::Code,
     manifest::{Checksum, Manifest},
 };
-use mooncake_runtime::task::{boxed, spawn_blocking};
+use mooncake_runtime::task::spawn_blocking;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::{
@@ -247,17 +248,20 @@ impl Context {
         write: impl FnOnce() -> Result<(), TaskFailure> + Send + 'static,
     ) -> Writing {
         let (sink, hashers) = (self.sink.clone(), self.shared.hashers.clone());
-        let handle = self.tracker.spawn(boxed(async move {
-            let slot = match &sink {
-                Sink::Copy(copy) => Either::Left(copy.write_slot(true).await),
-                Sink::Digests(_) => Either::Right(shared::permit(&hashers).await),
-            };
-            let work = spawn_blocking(move || {
-                let _slot = slot;
-                write()
-            });
-            finished(work.await)
-        }));
+        let handle = self.tracker.spawn(
+            async move {
+                let slot = match &sink {
+                    Sink::Copy(copy) => Either::Left(copy.write_slot(true).await),
+                    Sink::Digests(_) => Either::Right(shared::permit(&hashers).await),
+                };
+                let work = spawn_blocking(move || {
+                    let _slot = slot;
+                    write()
+                });
+                finished(work.await)
+            }
+            .boxed(),
+        );
         Writing(handle)
     }
 

@@ -17,9 +17,10 @@ use super::{
 use crate::task::{SourceFailure, TaskFailure, blocking};
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::FutureExt;
 use mooncake_model_files::{Entry, Filter};
 use mooncake_proto::{failure::Code, manifest::BlockRange};
-use mooncake_runtime::task::{boxed, spawn, spawn_blocking};
+use mooncake_runtime::task::{spawn, spawn_blocking};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 use std::{
     collections::VecDeque,
@@ -225,12 +226,15 @@ impl Drop for Source {
             return drop(file);
         };
         let turns = self.turns.clone();
-        runtime.spawn(boxed(async move {
-            let turn = turns.call_eventually().await;
-            let closed = spawn_blocking(move || drop((file, turn)));
-            // The task cannot panic. If the runtime is shutting down, the file is closed when the process exits.
-            let _ = closed.await;
-        }));
+        runtime.spawn(
+            async move {
+                let turn = turns.call_eventually().await;
+                let closed = spawn_blocking(move || drop((file, turn)));
+                // The task cannot panic. If the runtime is shutting down, the file is closed when the process exits.
+                let _ = closed.await;
+            }
+            .boxed(),
+        );
     }
 }
 

@@ -12,12 +12,12 @@ use super::{
     link::{Closed, DIGESTS_PER_FRAME, Link},
 };
 use crate::task::TaskFailure;
+use futures_util::FutureExt;
 use mooncake_proto::{
     digest::Digest,
     failure::Code,
     manifest::{Seal, root},
 };
-use mooncake_runtime::task::boxed;
 use std::{collections::BTreeSet, io, sync::Arc, time::Instant};
 
 /// A digest list that is being fetched from a peer.
@@ -139,15 +139,18 @@ impl Fetch {
     /// Runs a verification step on a blocking thread, once the node's limit on concurrent steps allows it.
     fn spawn_proof(&mut self, step: impl FnOnce() -> Done + Send + 'static) {
         let (turns, on_disk) = (self.swarm.proofs.clone(), self.on_disk.clone());
-        self.tasks.spawn(boxed(async move {
-            let turn = turns.acquire_owned().await.expect("never closed");
-            let step = on_disk.spawn_blocking(move || {
-                let done = step();
-                drop(turn);
-                done
-            });
-            step.await.expect("a step of the proof does not panic")
-        }));
+        self.tasks.spawn(
+            async move {
+                let turn = turns.acquire_owned().await.expect("never closed");
+                let step = on_disk.spawn_blocking(move || {
+                    let done = step();
+                    drop(turn);
+                    done
+                });
+                step.await.expect("a step of the proof does not panic")
+            }
+            .boxed(),
+        );
     }
 
     /// Starts fetching the digest list from a responsive peer that reports the seal's root, if there is one.

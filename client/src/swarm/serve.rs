@@ -34,13 +34,13 @@ use crate::{
     },
 };
 use encoded::Fallback;
+use futures_util::FutureExt;
 use mooncake_proto::{
     digest::{Algorithm, Digest},
     hello::HelloConfig,
     ids::ModelRef,
     pb::{peer as pb, session::DigestAlgorithm},
 };
-use mooncake_runtime::task::boxed;
 use parking_lot::Mutex;
 use pb::peer_message::Body;
 use prost::{Message, bytes::Bytes};
@@ -263,12 +263,15 @@ impl Server {
                         continue;
                     };
                     let (server, stop) = (self.clone(), cancel.child_token());
-                    tasks.spawn(boxed(async move {
-                        tokio::select! {
-                            () = stop.cancelled() => {}
-                            () = server.accept(stream, from, slot, handshake) => {}
+                    tasks.spawn(
+                        async move {
+                            tokio::select! {
+                                () = stop.cancelled() => {}
+                                () = server.accept(stream, from, slot, handshake) => {}
+                            }
                         }
-                    }));
+                        .boxed(),
+                    );
                 }
                 Err(error) => {
                     // Out of file descriptors, or a connection reset in the backlog. Neither is fatal for the listener.
@@ -445,13 +448,16 @@ impl Server {
         }
         log.lock().connect(peer.id);
         let (server, peer) = (self.clone(), peer.clone());
-        announcers.spawn(boxed(async move {
-            tokio::select! {
-                () = stop.cancelled() => {}
-                // An error means that the connection closed, which its reader also detects.
-                _ = server.announce(&peer, subscribe.subscription, wanted) => {}
+        announcers.spawn(
+            async move {
+                tokio::select! {
+                    () = stop.cancelled() => {}
+                    // An error means that the connection closed, which its reader also detects.
+                    _ = server.announce(&peer, subscribe.subscription, wanted) => {}
+                }
             }
-        }));
+            .boxed(),
+        );
         Ok(())
     }
 
@@ -516,9 +522,10 @@ impl Server {
                             let held = (active, room.unwrap_or_default());
                             if let Some(mut sender) = sender.fork() {
                                 let (server, peer) = (self.clone(), peer.clone());
-                                forked.spawn(boxed(async move {
-                                    server.upload(&peer, &mut sender, next, held).await
-                                }));
+                                forked.spawn(
+                                    async move { server.upload(&peer, &mut sender, next, held).await }
+                                        .boxed(),
+                                );
                             } else {
                                 self.upload(peer, &mut sender, next, held).await?;
                             }

@@ -1,19 +1,16 @@
 //! Starts Tokio tasks without generating code for each of them.
 //!
 //! Tokio compiles its whole task machinery again for every type of future or closure that it is given. These functions
-//! box the work first, which costs an allocation per task and lets all tasks share one copy.
+//! box the work first, which costs an allocation per task and lets all tasks share one copy. For a `JoinSet` or another
+//! runtime, [`FutureExt::boxed`] does the same.
 
-use std::{any::Any, pin::Pin};
+use futures_util::FutureExt;
+use std::any::Any;
 use tokio::task::{JoinError, JoinHandle};
-
-/// Erases a future's type, for a `JoinSet` or another runtime.
-pub fn boxed<T>(future: impl Future<Output = T> + Send + 'static) -> Pin<Box<dyn Future<Output = T> + Send>> {
-    Box::pin(future)
-}
 
 /// Like [`tokio::spawn`].
 pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
-    tokio::spawn(boxed(future))
+    tokio::spawn(future.boxed())
 }
 
 /// Like [`tokio::task::spawn_blocking`]: the work starts immediately, and continues if the result is dropped.

@@ -1,6 +1,6 @@
 //! The master's interface to consensus.
 
-use mooncake_runtime::task::boxed;
+use futures_util::FutureExt;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::{Arc, atomic::Ordering};
@@ -288,16 +288,19 @@ impl Handle {
         let proposing = inner.proposing.clone();
         // A separate task holds the slot until Raft is done with the entry, even if the caller leaves. This bounds the
         // memory of a stalled log.
-        inner.runtime.spawn(boxed(async move {
-            let _proposing = proposing.read().await;
-            let began = Instant::now();
-            let outcome = raft.client_write(RawCommand(bytes)).await;
-            if outcome.is_ok() {
-                latency.observe(began.elapsed().as_secs_f64());
+        inner.runtime.spawn(
+            async move {
+                let _proposing = proposing.read().await;
+                let began = Instant::now();
+                let outcome = raft.client_write(RawCommand(bytes)).await;
+                if outcome.is_ok() {
+                    latency.observe(began.elapsed().as_secs_f64());
+                }
+                drop((slot, room));
+                let _ = answer.send(outcome);
             }
-            drop((slot, room));
-            let _ = answer.send(outcome);
-        }));
+            .boxed(),
+        );
         match tokio::time::timeout(deadline, waiter).await {
             Ok(Ok(Ok(written))) => {
                 let reply = decode_reply(&written.data.0).map_err(|error| ProposeError::OutcomeUnknown {

@@ -8,7 +8,7 @@
 //! Not guaranteed: that a voter that just responded is still alive at commit; that the id of a long-removed master is
 //! not reused for another disk, since it is not recorded.
 
-use mooncake_runtime::task::boxed;
+use futures_util::FutureExt;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -301,11 +301,14 @@ impl Handle {
             last_membership_log_id: at,
         };
         // A separate task, so that neither a cancelled caller nor another change interrupts the two steps.
-        let task = self.inner.runtime.spawn(boxed(async move {
-            let done = raft.change_membership_if(change, false, [unchanged]).await;
-            drop(one);
-            done
-        }));
+        let task = self.inner.runtime.spawn(
+            async move {
+                let done = raft.change_membership_if(change, false, [unchanged]).await;
+                drop(one);
+                done
+            }
+            .boxed(),
+        );
         match tokio::time::timeout(CHANGE_DEADLINE, task).await {
             Ok(Ok(Ok(_))) => Ok(()),
             Ok(Ok(Err(error))) => Err(classify(error, self.membership_at() != at)),

@@ -17,7 +17,7 @@ use mooncake_proto::{
     ids::JobId,
     manifest::Faults,
 };
-use mooncake_runtime::task::{boxed, spawn};
+use mooncake_runtime::task::spawn;
 use parking_lot::Mutex;
 use std::{
     collections::HashMap,
@@ -64,9 +64,7 @@ impl Drop for KeepForRetry {
             running.delivered.is_cancelled(),
             tokio::runtime::Handle::try_current(),
         ) {
-            runtime.spawn(boxed(async move {
-                timeout(RETRY_WAIT, running.delivered.cancelled()).await
-            }));
+            runtime.spawn(async move { timeout(RETRY_WAIT, running.delivered.cancelled()).await }.boxed());
         }
     }
 }

@@ -11,7 +11,7 @@ use crate::{
     proposals::{propose, put_blob},
     scheduler::Obstacle,
 };
-use futures_util::{StreamExt, stream::FuturesOrdered};
+use futures_util::{FutureExt, StreamExt, stream::FuturesOrdered};
 use mooncake_proto::{
     digest::Digest,
     failure::Code,
@@ -19,10 +19,7 @@ use mooncake_proto::{
     pb::session as pb,
     pb::session::request::Body,
 };
-use mooncake_runtime::{
-    pacing::Pacing,
-    task::{boxed, spawn_blocking},
-};
+use mooncake_runtime::{pacing::Pacing, task::spawn_blocking};
 use mooncake_state::{
     Cause, State,
     log::{Entry, Mutation},
@@ -149,10 +146,13 @@ pub(crate) async fn run(ctx: &Arc<MasterContext>) {
         for (lane, action) in plan.actions {
             let (driver, state, cancel) = (driver.clone(), previous.clone(), CancellationToken::new());
             cancels.insert(lane.clone(), cancel.clone());
-            tasks.spawn(boxed(async move {
-                let outcome = cancel.run_until_cancelled(driver.perform(state, action)).await;
-                (lane, outcome.unwrap_or(Outcome::Interrupted))
-            }));
+            tasks.spawn(
+                async move {
+                    let outcome = cancel.run_until_cancelled(driver.perform(state, action)).await;
+                    (lane, outcome.unwrap_or(Outcome::Interrupted))
+                }
+                .boxed(),
+            );
         }
 
         let took = started.elapsed();

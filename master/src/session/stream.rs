@@ -23,7 +23,7 @@ use mooncake_proto::{
     pb::session as pb,
     pb::session::{master_frame, node_frame, node_session_server as server},
 };
-use mooncake_runtime::task::{boxed, spawn};
+use mooncake_runtime::task::spawn;
 use registration::NoSession;
 use std::{
     collections::VecDeque,
@@ -403,13 +403,16 @@ impl Opening {
     fn pull(&mut self, node: &NodeId, request: pb::Pull) {
         while self.pulls.try_join_next().is_some() {}
         if self.pulls.len() < MAX_PULLS {
-            self.pulls.spawn(boxed(pull::serve(
-                self.ctx.clone(),
-                self.listings.clone(),
-                node.clone(),
-                request,
-                self.frames.clone(),
-            )));
+            self.pulls.spawn(
+                pull::serve(
+                    self.ctx.clone(),
+                    self.listings.clone(),
+                    node.clone(),
+                    request,
+                    self.frames.clone(),
+                )
+                .boxed(),
+            );
             return;
         }
         let message = format!("this node is already pulling {MAX_PULLS} models. Try again later");

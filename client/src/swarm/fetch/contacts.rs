@@ -10,11 +10,12 @@ use crate::{
     },
     transport::{ConnectError, PeerAddress},
 };
+use futures_util::FutureExt;
 use mooncake_proto::{
     api::WaitReason,
     labels::{Distance, Location},
 };
-use mooncake_runtime::{backoff, task::boxed};
+use mooncake_runtime::backoff;
 use std::{
     collections::{BTreeMap, HashMap},
     sync::{Arc, atomic::AtomicU64},
@@ -205,10 +206,13 @@ impl Fetch {
                 .expect("just listed")
                 .contact = Contact::Dialling;
             let swarm = self.swarm.clone();
-            self.tasks.spawn(boxed(async move {
-                let link = swarm.links.get(&address).await;
-                Done::Dialled { address, link }
-            }));
+            self.tasks.spawn(
+                async move {
+                    let link = swarm.links.get(&address).await;
+                    Done::Dialled { address, link }
+                }
+                .boxed(),
+            );
         }
     }
 

@@ -11,7 +11,7 @@ use crate::{
     swarm::{announced::PeerIndex, link::Link},
     transport::TCP,
 };
-use mooncake_runtime::task::boxed;
+use futures_util::FutureExt;
 use std::{
     collections::BTreeMap,
     sync::{Arc, atomic::Ordering},
@@ -219,13 +219,18 @@ impl Fetch {
             {
                 lanes.dialing += 1;
                 let (links, address) = (self.swarm.links.clone(), listed.address.clone());
-                self.tasks.spawn(boxed(async move {
-                    let link = links.lane(&address, permit).await;
-                    let link = link
-                        .inspect_err(|error| tracing::debug!(%error, "cannot open an additional connection"))
-                        .ok();
-                    Done::Lane { peer, link }
-                }));
+                self.tasks.spawn(
+                    async move {
+                        let link = links.lane(&address, permit).await;
+                        let link = link
+                            .inspect_err(
+                                |error| tracing::debug!(%error, "cannot open an additional connection"),
+                            )
+                            .ok();
+                        Done::Lane { peer, link }
+                    }
+                    .boxed(),
+                );
             }
             self.chooser.set_connections(peer, session.routes().count());
         }

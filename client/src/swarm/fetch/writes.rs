@@ -7,8 +7,8 @@ use crate::{
     task::TaskFailure,
     transport::buffer::BlockBuffer,
 };
+use futures_util::FutureExt;
 use mooncake_proto::digest::Digest;
-use mooncake_runtime::task::boxed;
 use std::{sync::Arc, time::Instant};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -92,15 +92,18 @@ impl Fetch {
         write: impl FnOnce(&Arc<LocalCopy>) -> Done + Send + 'static,
     ) {
         let (copy, on_disk) = (self.copy.clone(), self.on_disk.clone());
-        self.tasks.spawn(boxed(async move {
-            let memory = memory.await;
-            let slot = copy.write_slot(false).await;
-            let write = on_disk.spawn_blocking(move || {
-                let _held = (slot, memory);
-                write(&copy)
-            });
-            write.await.expect("writing a block does not panic")
-        }));
+        self.tasks.spawn(
+            async move {
+                let memory = memory.await;
+                let slot = copy.write_slot(false).await;
+                let write = on_disk.spawn_blocking(move || {
+                    let _held = (slot, memory);
+                    write(&copy)
+                });
+                write.await.expect("writing a block does not panic")
+            }
+            .boxed(),
+        );
     }
 
     pub(super) fn batch_written(&mut self, outcomes: Vec<Outcome>) -> Result<(), TaskFailure> {

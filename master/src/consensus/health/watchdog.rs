@@ -5,9 +5,10 @@ use super::{
     rules::{self, LeaderView, MARGIN, SICK_MS, STUCK_MS, Stall, TICK_MS},
 };
 use crate::consensus::{Handle, QUORUM_WITHIN};
+use futures_util::FutureExt;
 use mooncake_proto::{api::MasterProblem, pb::raft::HealthReport};
 use mooncake_raft_store::{DiskProbe, NodeId, TypeConfig};
-use mooncake_runtime::task::{boxed, spawn, spawn_blocking};
+use mooncake_runtime::task::{spawn, spawn_blocking};
 use openraft::{RaftMetrics, async_runtime::watch::WatchReceiver as _};
 use std::{
     io,
@@ -285,7 +286,7 @@ fn oldest_work(state: &mut State) -> Option<Instant> {
         let busy = Arc::new(Instant::now());
         *probe = Arc::downgrade(&busy);
         state.work.push(probe.clone());
-        runtime.spawn(boxed(async move { drop(busy) }));
+        runtime.spawn(async move { drop(busy) }.boxed());
     }
     state.work.retain(|work| work.strong_count() > 0);
     state.work.iter().find_map(Weak::upgrade).map(|since| *since)
